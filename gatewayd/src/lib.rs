@@ -20,9 +20,11 @@ pub mod status;
 pub mod telemetry;
 mod text;
 pub mod tls;
+mod view;
 
 use console::Console;
-use daemons::{Calls, Lanes, Pump};
+use daemons::{Boards, Calls, Lanes, Pump};
+use discovery::{Discovery, SearchContext};
 use mareedb_config::Config;
 use mareedb_ipc::{
     Bell, BoardWriter, Cell, DaemonError, ExitCode, Gauge, Inheritance, Lane, Outbox, Role, Sender, Waiter,
@@ -31,9 +33,8 @@ use peer::Peers;
 use router::Router;
 use router::session::Sessions;
 use server::{Port, ServerContext, admin_socket, serve};
-use service::{lease, security};
+use service::{Services, security};
 use stats::Vitals;
-use status::Boards;
 use std::os::fd::OwnedFd;
 use std::sync::Arc;
 use std::time::Duration;
@@ -105,20 +106,39 @@ pub async fn run(mut inheritance: Inheritance, config: Config, manual: rest::Man
         DaemonError::Failed(ExitCode::Internal, what.into())
     })?;
     let vitals = Vitals::new(router.clone(), boards.clone(), samples);
-    let console = Console::new(router.clone(), boards.clone(), vitals.clone(), board.clone());
+    let services = Services::new(&router);
+    let discovery = Arc::new(Discovery::new(&router.config));
+    let console = Console::new(
+        router.clone(),
+        services.clone(),
+        discovery.clone(),
+        boards.clone(),
+        vitals.clone(),
+        board.clone(),
+    );
+    let search = SearchContext { discovery, peers: peers.clone(), calls: calls.clone(), config: router.config.clone() };
     let pump = Pump { lanes, calls, peers: peers.clone(), client, peer, bulk, readers };
     let (stop, stopping) = tokio::sync::watch::channel(false);
-    let context = ServerContext { router: router.clone(), peers, stop: stopping, clients: Arc::default() };
-    let rest_routes =
-        rest::routes(rest::App { router: router.clone(), boards: boards.clone(), console: console.clone(), manual });
-    let grpc_routes = grpc::routes(&router, &boards, &console).into_axum_router();
-    let searching = discovery::search(router.clone(), context.stop.clone());
+    let context = ServerContext {
+        router: router.clone(),
+        kv: services.kv.clone(),
+        peers,
+        stop: stopping,
+        clients: Arc::default(),
+    };
+    let rest_routes = rest::routes(rest::App {
+        router: router.clone(),
+        services: services.clone(),
+        boards: boards.clone(),
+        console: console.clone(),
+        manual,
+    });
+    let grpc_routes = grpc::routes(&router, &services, &boards, &console).into_axum_router();
+    let searching = discovery::search(Arc::new(search), context.stop.clone());
     let looking = vitals.run(context.stop.clone());
     let judging = console.run(context.stop.clone());
-    tokio::spawn(lease::end_what_is_due(router.clone()));
-    tokio::spawn(crate::service::watch::check_former_sources(router.clone()));
+    services.spawn_tasks();
     tokio::spawn(router.clone().measure_age());
-    tokio::spawn(router.clone().notice_restores());
     let serving = tokio::spawn(async move {
         tokio::join!(
             looking,

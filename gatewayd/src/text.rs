@@ -86,6 +86,21 @@ pub(crate) fn bounded(text: &str) -> String {
     chars.take(CHARS_MAX).chain(end).collect()
 }
 
+pub(crate) fn hex(bytes: &[u8]) -> String {
+    bytes.iter().fold(String::new(), |text, byte| format!("{text}{byte:02x}"))
+}
+
+/// A key as text for an error message, cut if it is long.
+pub(crate) fn display_key(key: &[u8]) -> String {
+    const BYTES_MAX: usize = 100;
+    match key.get(..BYTES_MAX) {
+        Some(begin) if key.len() > BYTES_MAX => {
+            format!("the key '{}'... of {} bytes", begin.escape_ascii(), key.len())
+        }
+        _ => format!("the key '{}'", key.escape_ascii()),
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -18,7 +18,7 @@ pub(crate) struct Callers(Mutex<BTreeMap<IpAddr, Calls>>);
 
 impl Callers {
     /// `call` is one of few names.
-    pub(super) fn count(&self, address: IpAddr, call: &str) {
+    pub(crate) fn count(&self, address: IpAddr, call: &str) {
         let mut all = self.0.lock();
         if all.len() >= ADDRESSES_MAX && !all.contains_key(&address) {
             let oldest = all.iter().min_by_key(|(_, calls)| calls.values().map(|(_, at)| *at).max());

@@ -1,7 +1,7 @@
 //! Who asks: a connection, and what a request brings. Neither holds rights, which may change while an answer lasts.
 
 use super::password::Password;
-use crate::service::bft::hex;
+use crate::text::hex;
 use crate::tls::{Plain, PlainConnection, PlainKind};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
@@ -145,7 +145,7 @@ impl Who {
     }
 
     /// The user that a password is said to be of.
-    pub(super) fn claimed(&self) -> Option<&str> {
+    pub(crate) fn claimed(&self) -> Option<&str> {
         match &self.credential.as_ref()?.0 {
             Secret::Password(password) => Some(&password.user),
             _ => None,

@@ -128,7 +128,7 @@ fn keys_of(op: &Op) -> [Option<(Keys<'_>, bool)>; 2] {
             ((Keys::Range(&take.start, &take.end), true), take.to.as_ref().map(|to| Keys::Prefix(&to.prefix)))
         }
         Op::Retain { prefix, .. } => ((Keys::Prefix(prefix), true), None),
-        // crate::service::lease checks who may use a lease. Restores need a power.
+        // router::leases checks who may use a lease. Restores need a power.
         Op::Grant { .. }
         | Op::Renew { .. }
         | Op::Revoke { .. }

@@ -14,7 +14,7 @@ pub struct Policy {
     pub(crate) encoded: Bytes,
     pub(crate) document: v1::Policy,
     pub(crate) mode: AuthMode,
-    pub(super) anonymous: Arc<Grant>,
+    pub(crate) anonymous: Arc<Grant>,
     /// By name: the user's place in the document.
     users: HashMap<String, (usize, Arc<Grant>)>,
     /// By id: its user's place, and its own there.
@@ -67,7 +67,7 @@ impl Policy {
     }
 
     /// That of a cluster that never had one.
-    pub(super) fn none() -> Arc<Policy> {
+    pub(crate) fn none() -> Arc<Policy> {
         static NONE: LazyLock<Arc<Policy>> = LazyLock::new(|| Arc::new(Policy::decode(Bytes::new())));
         NONE.clone()
     }
@@ -86,7 +86,7 @@ impl Policy {
         self.anonymous.writes(super::Keys::Prefix(b""))
     }
 
-    pub(super) fn user(&self, name: &str) -> Option<(&v1::User, &Arc<Grant>)> {
+    pub(crate) fn user(&self, name: &str) -> Option<(&v1::User, &Arc<Grant>)> {
         self.users.get(name).map(|(at, grant)| (&self.document.users[*at], grant))
     }
 

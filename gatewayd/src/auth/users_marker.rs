@@ -3,7 +3,7 @@
 //! A node that cannot read its data has to be able to report that, so it shows its status before it has read its policy. ACCESS-7: it does
 //! not if it had users when it last knew.
 
-use crate::router::Router;
+use super::Access;
 use mareedb_api::values::AuthMode;
 use mareedb_ipc::posted::{Posted, USERS_MARKER_FD, inherited};
 use std::sync::Arc;
@@ -15,7 +15,7 @@ const UNRECORDED_WAIT: Duration = Duration::from_secs(2);
 
 /// What was recorded when this process started.
 #[derive(Clone, Copy)]
-pub(super) enum Marker {
+pub(crate) enum Marker {
     Users,
     NoUsers,
     /// Nothing was. The policy is awaited until this time.
@@ -23,15 +23,15 @@ pub(super) enum Marker {
 }
 
 /// Reads the record, and spawns the task that keeps it up to date. To be called before any connection is accepted.
-pub(crate) fn follow_users_marker(router: &Arc<Router>) {
+pub(crate) fn follow_users_marker(access: &Access) {
     let file = inherited(USERS_MARKER_FD).map(|fd| Arc::new(Posted::<bool>::from(fd)));
     let mut recorded = file.as_ref().and_then(|file| file.read());
-    router.access.marker.get_or_init(|| match recorded {
+    access.marker.get_or_init(|| match recorded {
         Some(true) => Marker::Users,
         Some(false) => Marker::NoUsers,
         None => Marker::Missing(Instant::now() + UNRECORDED_WAIT),
     });
-    let (Some(file), mut known) = (file, router.access.known.subscribe()) else { return };
+    let (Some(file), mut known) = (file, access.known.subscribe()) else { return };
     tokio::spawn(async move {
         loop {
             let has_users = known.borrow_and_update().policy.as_ref().map(|policy| policy.mode != AuthMode::Off);

@@ -1,6 +1,7 @@
 //! What happened to nodes, by what their samples tell, and where they are missing.
 
-use crate::stats::{DISK, SamplesByNode};
+use crate::stats::SamplesByNode;
+use crate::telemetry::metrics::DISK;
 use mareedb_api::v1;
 use std::collections::BTreeMap;
 

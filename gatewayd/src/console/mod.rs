@@ -11,12 +11,13 @@ mod partitions;
 mod slow_requests;
 mod stream;
 
-use crate::diagnostics::{self, Judgement, Scene, disk_full};
+use crate::daemons::Boards;
+use crate::diagnostics::{self, Judgement, Scene, Told, disk_full};
 use crate::discovery::Discovery;
 use crate::router::{Router, WriteKind};
-use crate::service::tamperlock;
-use crate::stats::{Told, Vitals};
-use crate::status::{self, Boards, elections};
+use crate::service::{Services, tamperlock};
+use crate::stats::Vitals;
+use crate::status::{self, elections};
 use first_seen::Since;
 use history::{HOUR, Window};
 use mareedb_api::values::Verdict;
@@ -44,6 +45,8 @@ const DAY_MS: u64 = 86_400_000;
 /// What the console shows, and where it takes that from.
 pub struct Console {
     router: Arc<Router>,
+    services: Arc<Services>,
+    discovery: Arc<Discovery>,
     boards: Arc<Boards>,
     vitals: Arc<Vitals>,
     since: Since,
@@ -59,9 +62,18 @@ pub struct Console {
 
 impl Console {
     /// `board` is gatewayd's own: it remembers since when something is wrong.
-    pub fn new(router: Arc<Router>, boards: Arc<Boards>, vitals: Arc<Vitals>, board: BoardWriter) -> Arc<Console> {
+    pub(crate) fn new(
+        router: Arc<Router>,
+        services: Arc<Services>,
+        discovery: Arc<Discovery>,
+        boards: Arc<Boards>,
+        vitals: Arc<Vitals>,
+        board: BoardWriter,
+    ) -> Arc<Console> {
         Arc::new(Console {
             router,
+            services,
+            discovery,
             boards,
             vitals,
             since: Since::new(board),
@@ -140,7 +152,7 @@ impl Console {
             chains: tamperlock::chains(&self.router, view),
             is_bft: self.router.is_bft(),
             requires_tls: self.router.config.tls.mode == mareedb_config::TlsMode::Required,
-            is_restoring: self.router.is_restoring.load(std::sync::atomic::Ordering::Relaxed),
+            is_restoring: self.services.backups.is_restoring(),
         }
     }
 
@@ -157,7 +169,7 @@ impl Console {
         by_vitals.extend(low.iter().map(|name| diagnostics::disk_low(name)));
         let mut judgement = diagnostics::judge(scene, view, by_vitals);
         let is_alone = self.router.peers().connected() == 0;
-        let discovery: &Discovery = &self.router.discovery;
+        let discovery = &self.discovery;
         let (reason, notices) = discovery.report(view, is_alone);
         // What explains the others comes first.
         judgement.reasons.splice(0..0, reason);
@@ -256,7 +268,7 @@ impl Console {
         });
         let deadline = Instant::now() + ASK_LIMIT;
         let jobs = if moves {
-            let asked = self.router.change_members(crate::auth::Who::itself(), MembersAction::Jobs, deadline);
+            let asked = self.services.cluster.change_members(crate::auth::Who::itself(), MembersAction::Jobs, deadline);
             let answer = timeout_at(deadline, asked).await;
             match answer {
                 Ok(Ok(answer)) => answer.jobs,

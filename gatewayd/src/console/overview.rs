@@ -2,7 +2,8 @@
 
 use super::partitions::partitions;
 use crate::diagnostics::{CHAIN_MISMATCH, Headline, Judgement, SILENT_MS, Scene, member_status, spare, tamperlock};
-use crate::stats::{DISK, STEPS, load};
+use crate::stats::load;
+use crate::telemetry::metrics::{DISK, STEPS};
 use crate::text::{bytes, duration, list, micros};
 use mareedb_api::values::MemberStatus;
 use mareedb_api::{SCHEMA_VERSION, v1};
@@ -375,8 +376,7 @@ pub(super) fn jobs(jobs: &[v1::Job]) -> Vec<v1::Progress> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::diagnostics::{headline, judge};
-    use crate::stats::Told;
+    use crate::diagnostics::{Told, headline, judge};
     use std::collections::BTreeMap;
 
     #[test]

@@ -2,9 +2,9 @@
 
 mod pump;
 
-pub use pump::{Lanes, Pump, deliver};
+pub use pump::{Lanes, Pump};
 
-use crate::peer::Peers;
+use crate::peer::{OnDrop, Peers};
 use bytes::Bytes;
 use mareedb_ipc::wire::bft::Attested;
 use mareedb_ipc::wire::gateway::{AdminRequest, FromConsensus, ToConsensus, Until, WriteSteps};
@@ -16,7 +16,7 @@ use mareedb_ipc::wire::read::{Read, ReadCall, ReadReply, SentReadCall};
 use mareedb_ipc::wire::tamperlock::{ChainCall, ChainError, ChainReply, ChainView};
 use mareedb_ipc::wire::view::ClusterView;
 use mareedb_ipc::wire::{GroupId, NodeId, RandomId, decode};
-use mareedb_ipc::{Counted, Outbox, Refusal};
+use mareedb_ipc::{BoardReader, Counted, Outbox, Refusal};
 use parking_lot::Mutex;
 use serde::Serialize;
 use std::collections::BTreeMap;
@@ -478,12 +478,12 @@ impl Calls {
     }
 }
 
-/// Calls something when it is dropped.
-pub(crate) struct OnDrop<F: FnMut()>(pub(crate) F);
-impl<F: FnMut()> Drop for OnDrop<F> {
-    fn drop(&mut self) {
-        (self.0)();
-    }
+/// The status boards of other processes.
+pub struct Boards {
+    /// The supervisor's: node, daemons, rings.
+    pub supervisor: BoardReader,
+    /// storaged's: disk, log, digests.
+    pub storage: BoardReader,
 }
 
 #[cfg(test)]

@@ -3,8 +3,8 @@
 use super::Calls;
 use crate::peer::Peers;
 use mareedb_ipc::wire::gateway::ToConsensus;
-use mareedb_ipc::wire::peer::{PeerIn, PeerOut, Way};
-use mareedb_ipc::{Outbox, Receiver, Refusal, RingError, Sender};
+use mareedb_ipc::wire::peer::{PeerOut, Way};
+use mareedb_ipc::{Outbox, Receiver, RingError, Sender};
 use std::sync::Arc;
 
 /// Messages taken from one ring before others have their turn, ...
@@ -108,25 +108,4 @@ fn receive_batch<T: serde::de::DeserializeOwned>(
         }
     }
     Ok(false)
-}
-
-/// Passes a frame of a peer, or an event of a stream, on to consensusd.
-pub fn deliver(outbox: &Outbox, message: &PeerIn) {
-    let pushed = match message {
-        // A frame without space is lost as on a broken stream: its sender repeats it.
-        PeerIn::Frame { .. } => outbox.try_push(message),
-        // Events of streams are sent only once, and are small.
-        _ => outbox.push(message),
-    };
-    match pushed {
-        Ok(()) => {}
-        // It is repeated and never fits: the sender's rings are larger than this node's.
-        Err(refusal @ Refusal::TooLarge(_)) => tracing::error!(
-            %refusal,
-            "a frame of a peer is dropped: make ipc.peer_ring_bytes here as large as on the other nodes"
-        ),
-        Err(refusal @ Refusal::Full) => {
-            tracing::debug!(%refusal, "a frame of a peer is dropped");
-        }
-    }
 }

@@ -1,6 +1,7 @@
 //! Calls over real rings, with the test as consensusd and as a reader, which end and start again.
 
 use super::*;
+use crate::peer::deliver;
 use mareedb_ipc::testing::NodeInProcess;
 use mareedb_ipc::wire::lasting::forwarded::Query;
 use mareedb_ipc::wire::peer::PeerIn;

@@ -2,8 +2,8 @@
 
 use super::explain::{Explain, finding, level};
 use super::findings::is_plain;
-use crate::service::tamperlock::node_name;
 use crate::text::{count, list, sentence};
+use crate::view::node_name;
 use mareedb_api::v1;
 use mareedb_api::values::{TrustState, ValidatorState};
 use mareedb_ipc::wire::bft::{BftView, ValidatorView};

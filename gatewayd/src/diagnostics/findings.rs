@@ -166,7 +166,7 @@ fn refused(scene: &Scene<'_>, me: &NodeIdentity, why: &Reason) -> v1::Reason {
 /// The finding for partitions of whose voters too few are online.
 fn partition_without_quorum(view: &ClusterView) -> Option<v1::Reason> {
     let mut lost = view.partitions().iter().filter(|group| {
-        let (online, quorum) = crate::service::partitions::able_voters(view, group, |member| member.online);
+        let (online, quorum) = crate::view::able_voters(view, group, |member| member.online);
         group.partition.is_some() && group.leader.is_none() && online < quorum
     });
     let (first, more) = (lost.next()?.id.0, lost.count());

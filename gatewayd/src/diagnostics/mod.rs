@@ -18,7 +18,6 @@ pub(crate) use headline::{Headline, headline, spare, starting};
 pub(crate) use node_reports::{by_vitals, disk_low, has_slow_disk};
 pub(crate) use security::expiries;
 
-use crate::stats::Told;
 use findings::Voters;
 use mareedb_api::v1;
 use mareedb_api::values::Verdict;
@@ -190,9 +189,8 @@ pub(crate) fn judge(scene: &Scene<'_>, view: &ClusterView, by_vitals: Vec<v1::Re
     };
     let partitions = || view.partitions().iter().filter(|group| group.partition.is_some());
     let writers = view.members.iter().filter(|member| votes(view, member) && writes(member)).count();
-    let mut of_groups = partitions()
-        .map(|group| crate::service::partitions::able_voters(view, group, writes))
-        .chain([(writers, voters.quorum())]);
+    let mut of_groups =
+        partitions().map(|group| crate::view::able_voters(view, group, writes)).chain([(writers, voters.quorum())]);
     let writes_wait = view.members.iter().any(|member| member.online && !writes(member))
         && of_groups.any(|(able, quorum)| able < quorum);
     let dying = by_vitals.iter().filter(|found| found.code == "CRASH_LOOP");
@@ -216,7 +214,7 @@ pub(crate) fn judge(scene: &Scene<'_>, view: &ClusterView, by_vitals: Vec<v1::Re
         let steady = view.members.iter().filter(|member| votes(view, member) && is_steady(member));
         // The weakest partition counts.
         let spares = partitions()
-            .map(|group| crate::service::partitions::able_voters(view, group, is_steady))
+            .map(|group| crate::view::able_voters(view, group, is_steady))
             .map(|(able, quorum)| able.saturating_sub(quorum));
         spares.fold(steady.count().saturating_sub(voters.quorum()), usize::min)
     };
@@ -233,6 +231,15 @@ pub(crate) fn judge(scene: &Scene<'_>, view: &ClusterView, by_vitals: Vec<v1::Re
         unsteady,
         quarantined: chains::quarantined_nodes(view, &scene.chains),
     }
+}
+
+/// What a node told of itself.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Told {
+    pub(crate) vitals: v1::VitalsResponse,
+    /// When that arrived, in milliseconds since 1970 by this node's clock.
+    pub(crate) at_ms: u64,
+    pub(crate) round_trip_us: u64,
 }
 
 #[cfg(test)]

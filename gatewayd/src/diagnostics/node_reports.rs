@@ -3,7 +3,7 @@
 use super::Scene;
 use super::explain::{Explain, finding};
 use super::findings::{disk_full, host, link_cut, member_status};
-use crate::stats::DISK;
+use crate::telemetry::metrics::DISK;
 use crate::text::{bounded, micros, sentence};
 use mareedb_api::v1;
 use mareedb_api::values::MemberStatus;

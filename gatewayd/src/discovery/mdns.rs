@@ -1,7 +1,9 @@
 //! Announces this node by multicast DNS, and listens for the others.
 
-use super::Found;
-use crate::router::Router;
+use super::{Discovery, Found};
+use crate::daemons::Calls;
+use crate::peer::Peers;
+use mareedb_config::Config;
 use mareedb_ipc::interfaces::Interface;
 use mareedb_ipc::wire::RandomId;
 use mareedb_ipc::wire::lasting::hello::NodeIdentity;
@@ -30,15 +32,23 @@ const GOODBYE: Duration = Duration::from_millis(300);
 /// Longest name that is shown.
 const NAME_MAX: usize = 63;
 
+/// The parts of the gateway that the search reads and updates.
+pub(crate) struct SearchContext {
+    pub(crate) discovery: Arc<Discovery>,
+    pub(crate) peers: Arc<Peers>,
+    pub(crate) calls: Arc<Calls>,
+    pub(crate) config: Config,
+}
+
 /// Looks for other nodes until the stop, if the configuration asks for it.
-pub async fn search(router: Arc<Router>, mut stop: watch::Receiver<bool>) {
-    let Some(cluster) = router.discovery.cluster.clone() else {
+pub(crate) async fn search(context: Arc<SearchContext>, mut stop: watch::Receiver<bool>) {
+    let Some(cluster) = context.discovery.cluster.clone() else {
         return;
     };
     let mut last_problem = String::new();
     loop {
-        let problem = match own_interface(&router).await {
-            Some(interface) => match Search::begin(router.clone(), cluster.clone(), interface) {
+        let problem = match own_interface(&context).await {
+            Some(interface) => match Search::begin(context.clone(), cluster.clone(), interface) {
                 Ok(mut search) => match search.run(&mut stop).await {
                     Ok(()) => return search.end().await,
                     Err(error) => error.to_string(),
@@ -59,12 +69,12 @@ pub async fn search(router: Arc<Router>, mut stop: watch::Receiver<bool>) {
 }
 
 /// The interface by which others reach this node, which may be configured by its name.
-async fn own_interface(router: &Router) -> Option<Interface> {
-    let (server, port) = (&router.config.server, router.config.cluster.consensus_port);
+async fn own_interface(context: &SearchContext) -> Option<Interface> {
+    let (server, port) = (&context.config.server, context.config.cluster.consensus_port);
     let host = server.advertise_addr.as_deref()?;
     let own = lookup_host((host, port)).await.ok()?;
     let own: Vec<IpAddr> = own.map(|addr| addr.ip()).collect();
-    router.discovery.find_interface(&own)
+    context.discovery.find_interface(&own)
 }
 
 /// The library's thread, which has to be told to end.
@@ -77,7 +87,7 @@ impl Drop for Daemon {
 }
 
 struct Search {
-    router: Arc<Router>,
+    context: Arc<SearchContext>,
     cluster: String,
     interface: Interface,
     daemon: Daemon,
@@ -87,7 +97,7 @@ struct Search {
 }
 
 impl Search {
-    fn begin(router: Arc<Router>, cluster: String, interface: Interface) -> Result<Search, Error> {
+    fn begin(context: Arc<SearchContext>, cluster: String, interface: Interface) -> Result<Search, Error> {
         let daemon = Daemon(ServiceDaemon::new()?);
         daemon.0.disable_interface(IfKind::All)?;
         daemon.0.enable_interface(interface.address)?;
@@ -96,7 +106,7 @@ impl Search {
             heard: daemon.0.browse(SERVICE)?,
             changes: daemon.0.monitor()?,
             ask_at: Instant::now() + ASK_AGAIN,
-            router,
+            context,
             cluster,
             interface,
             daemon,
@@ -105,8 +115,8 @@ impl Search {
 
     /// Announces this node and takes what others announce, until the stop.
     async fn run(&mut self, stop: &mut watch::Receiver<bool>) -> Result<(), Error> {
-        let router = self.router.clone();
-        let mut identities = router.peers().identities();
+        let context = self.context.clone();
+        let mut identities = context.peers.identities();
         self.announce()?;
         let first_list = Instant::now() + FIRST_LIST;
         let (mut is_listed, mut is_news) = (false, true);
@@ -129,8 +139,8 @@ impl Search {
                 () = sleep_until(first_list), if !is_listed => is_listed = true,
             }
             if is_listed && std::mem::take(&mut is_news) {
-                let (addrs, elsewhere) = router.discovery.addrs();
-                router.calls().set_found(addrs, elsewhere);
+                let (addrs, elsewhere) = context.discovery.addrs();
+                context.calls.set_found(addrs, elsewhere);
             }
         }
     }
@@ -143,13 +153,13 @@ impl Search {
     }
 
     fn own_addr(&self) -> SocketAddr {
-        let port = self.router.config.cluster.consensus_port;
+        let port = self.context.config.cluster.consensus_port;
         SocketAddr::new(self.interface.address, port)
     }
 
     /// Announces this node as it is now, once consensusd has said who it is.
     fn announce(&self) -> Result<(), Error> {
-        let Some(hello) = self.router.peers().hello(None) else {
+        let Some(hello) = self.context.peers.hello(None) else {
             return Ok(());
         };
         let me = hello.identity;
@@ -162,10 +172,10 @@ impl Search {
 
     /// Asks everybody anew. `true`: a node is not there any more.
     fn ask(&mut self) -> Result<bool, Error> {
-        let identity = self.router.peers().hello(None).map(|hello| hello.identity);
+        let identity = self.context.peers.hello(None).map(|hello| hello.identity);
         let has_formed = identity.is_some_and(|me| me.cluster.is_some());
         self.ask_at = Instant::now() + if has_formed { ASK_SELDOM } else { ASK_AGAIN };
-        let has_lost = self.router.discovery.forget_unheard();
+        let has_lost = self.context.discovery.forget_unheard();
         // Nodes that are there are reported again.
         self.heard = self.daemon.0.browse(SERVICE)?;
         Ok(has_lost)
@@ -173,7 +183,7 @@ impl Search {
 
     /// `true`: other nodes are known now, or in another state.
     fn take(&self, event: ServiceEvent) -> bool {
-        let discovery = &self.router.discovery;
+        let discovery = &self.context.discovery;
         match event {
             ServiceEvent::ServiceResolved(service) => {
                 match found(&service, &self.cluster, &self.interface, self.own_addr()) {

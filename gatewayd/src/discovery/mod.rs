@@ -4,7 +4,7 @@
 
 mod mdns;
 
-pub use mdns::search;
+pub(crate) use mdns::{SearchContext, search};
 
 use crate::diagnostics::{Explain, finding};
 use crate::text::sentence;

@@ -1,6 +1,6 @@
 //! The gRPC service of the cluster: its status, members and licence.
 
-use super::{Answer, Services};
+use super::{Answer, Handlers};
 use crate::auth::Who;
 use crate::service::licence;
 use crate::status::elections;
@@ -10,7 +10,7 @@ use mareedb_ipc::wire::lasting::members::MembersAction;
 use tonic::{Request, Response, Status};
 
 #[tonic::async_trait]
-impl Cluster for Services {
+impl Cluster for Handlers {
     async fn status(&self, request: Request<v1::ClusterStatusRequest>) -> Answer<v1::ClusterStatusResponse> {
         let mut status = self.console.status();
         self.router.hide_borders(&super::who_of(&request), &mut status).await;
@@ -25,7 +25,7 @@ impl Cluster for Services {
         who.does(format_args!("transfer leadership to '{}'", request.to));
         let transfer = async {
             let deadline = self.router.deadline(request.timeout_ms)?;
-            let leader = self.router.transfer_to(&request.to, deadline).await?;
+            let leader = self.services.cluster.transfer_to(&request.to, deadline).await?;
             Ok(v1::TransferLeadershipResponse { leader })
         };
         self.measure("transfer_leadership", transfer).await
@@ -64,7 +64,7 @@ impl Cluster for Services {
         let (who, request) = self.open(request, |it| &mut it.timeout_ms);
         let installed = async {
             let deadline = self.router.deadline(request.timeout_ms)?;
-            licence::install(&self.router, &who, &request.file, deadline).await
+            licence::install(&self.services.cluster, &who, &request.file, deadline).await
         };
         self.measure("install_licence", installed).await
     }
@@ -75,7 +75,7 @@ impl Cluster for Services {
             let deadline = self.router.deadline(request.timeout_ms)?;
             let (drains, dry_run) = (!request.undrain, request.dry_run);
             who.does(format_args!("drain {}: {drains}, dry run: {dry_run}", request.name));
-            self.router.drain(&request.name, drains, dry_run, deadline).await?;
+            self.services.cluster.drain(&request.name, drains, dry_run, deadline).await?;
             Ok(v1::DrainNodeResponse {})
         };
         self.measure("drain_node", drained).await
@@ -87,7 +87,7 @@ impl Cluster for Services {
 
     async fn set_guard(&self, request: Request<v1::GuardRequest>) -> Answer<v1::BftStatus> {
         let (who, request) = self.open(request, |it| &mut it.timeout_ms);
-        self.measure("set_guard", crate::service::bft::set_guard(&self.router, &who, request)).await
+        self.measure("set_guard", crate::service::bft::set_guard(&self.services.cluster, &who, request)).await
     }
 
     async fn overview(&self, _request: Request<v1::OverviewRequest>) -> Answer<v1::Overview> {
@@ -108,7 +108,7 @@ impl Cluster for Services {
     }
 }
 
-impl Services {
+impl Handlers {
     async fn change_members(
         &self,
         who: &Who,
@@ -118,7 +118,7 @@ impl Services {
     ) -> Answer<v1::JobsResponse> {
         let changed = async {
             let deadline = self.router.deadline(timeout_ms)?;
-            self.router.change_members(who, action, deadline).await
+            self.services.cluster.change_members(who, action, deadline).await
         };
         self.measure(what, changed).await
     }

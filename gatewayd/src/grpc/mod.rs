@@ -1,20 +1,25 @@
 //! The gRPC services.
 
 mod auth;
+mod backup;
 mod cluster;
 pub mod fast_path;
 mod health;
 mod lease;
+mod lock;
 mod partitions;
 mod trust;
 mod watch;
 
 use crate::auth::Who;
 use crate::console::Console;
+use crate::daemons::Boards;
 use crate::limits::decoding::{self, Counted};
 use crate::limits::responses;
 use crate::router::Router;
-use crate::status::{self, Boards};
+use crate::service::Services;
+use crate::service::kv::KvService;
+use crate::status;
 use futures::stream::{self, BoxStream};
 use futures::{StreamExt, TryFutureExt};
 use http::HeaderMap;
@@ -57,28 +62,39 @@ type Answer<T> = Result<Response<T>, Status>;
 
 /// Implements all services.
 #[derive(Clone)]
-pub struct Services {
+struct Handlers {
     router: Arc<Router>,
+    services: Arc<Services>,
     boards: Arc<Boards>,
     console: Arc<Console>,
 }
 
 /// The services as routes.
-pub fn routes(router: &Arc<Router>, boards: &Arc<Boards>, console: &Arc<Console>) -> Routes {
-    let services = Services { router: router.clone(), boards: boards.clone(), console: console.clone() };
+pub(crate) fn routes(
+    router: &Arc<Router>,
+    services: &Arc<Services>,
+    boards: &Arc<Boards>,
+    console: &Arc<Console>,
+) -> Routes {
+    let handlers = Handlers {
+        router: router.clone(),
+        services: services.clone(),
+        boards: boards.clone(),
+        console: console.clone(),
+    };
     let limit = router.body_bytes_max();
     let mut builder = RoutesBuilder::default();
     builder
-        .add_service(KvServer::new(services.clone()).max_decoding_message_size(limit))
-        .add_service(LeasesServer::new(services.clone()))
-        .add_service(LocksServer::new(services.clone()).max_decoding_message_size(limit))
-        .add_service(BackupsServer::new(services.clone()).max_decoding_message_size(limit))
-        .add_service(AuthServer::new(services.clone()))
-        .add_service(PartitioningServer::new(services.clone()))
-        .add_service(ClusterServer::new(services.clone()))
-        .add_service(NodeServer::new(services.clone()))
-        .add_service(TrustServer::new(services.clone()))
-        .add_service(VitalsServer::new(services.clone()))
+        .add_service(KvServer::new(handlers.clone()).max_decoding_message_size(limit))
+        .add_service(LeasesServer::new(handlers.clone()))
+        .add_service(LocksServer::new(handlers.clone()).max_decoding_message_size(limit))
+        .add_service(BackupsServer::new(handlers.clone()).max_decoding_message_size(limit))
+        .add_service(AuthServer::new(handlers.clone()))
+        .add_service(PartitioningServer::new(handlers.clone()))
+        .add_service(ClusterServer::new(handlers.clone()))
+        .add_service(NodeServer::new(handlers.clone()))
+        .add_service(TrustServer::new(handlers.clone()))
+        .add_service(VitalsServer::new(handlers.clone()))
         .add_service(health::service(router.clone()));
     // Older clients know only the older version.
     let reflection = reflection().build_v1().and_then(|new| Ok((new, reflection().build_v1alpha()?)));
@@ -88,17 +104,17 @@ pub fn routes(router: &Arc<Router>, boards: &Arc<Boards>, console: &Arc<Console>
         }
         Err(error) => tracing::error!(%error, "no gRPC reflection"),
     }
-    let for_txn = services.clone();
+    let for_txn = handlers.clone();
     let txn = axum::routing::any(move |request| txn(for_txn, request));
-    let watch = axum::routing::any(move |request| watch::serve(services, request));
+    let watch = axum::routing::any(move |request| watch::serve(handlers, request));
     builder.routes().into_axum_router().route(watch::PATH, watch).route("/mareedb.v1.Kv/Txn", txn).into()
 }
 
 /// `Kv.Txn`, whose operations are counted before they are decoded.
-async fn txn(services: Services, request: axum::extract::Request) -> http::Response<tonic::body::Body> {
+async fn txn(handlers: Handlers, request: axum::extract::Request) -> http::Response<tonic::body::Body> {
     let grpc = tonic::server::Grpc::new(Counted::new(decoding::OF_REQUEST));
-    let mut grpc = grpc.max_decoding_message_size(services.router.body_bytes_max());
-    grpc.unary(tower::service_fn(|request| mareedb_api::v1::kv_server::Kv::txn(&services, request)), request).await
+    let mut grpc = grpc.max_decoding_message_size(handlers.router.body_bytes_max());
+    grpc.unary(tower::service_fn(|request| mareedb_api::v1::kv_server::Kv::txn(&handlers, request)), request).await
 }
 
 fn reflection() -> tonic_reflection::server::Builder<'static> {
@@ -144,7 +160,7 @@ pub(crate) fn parse_timeout_ms(text: &str) -> Option<u64> {
     })
 }
 
-impl Services {
+impl Handlers {
     /// Who asks, and the message with the client's deadline as its timeout.
     fn open<T>(&self, request: Request<T>, timeout_ms: fn(&mut T) -> &mut u64) -> (Who, T) {
         (who_of(&request), with_timeout(&self.router, request, timeout_ms))
@@ -182,20 +198,20 @@ impl RangeLeft {
     }
 
     /// Reads one page, and returns what is left after it.
-    async fn next_page(self, router: &Router, who: &Who) -> Result<(v1::RangeResponse, Option<RangeLeft>), ApiError> {
+    async fn next_page(self, kv: &KvService, who: &Who) -> Result<(v1::RangeResponse, Option<RangeLeft>), ApiError> {
         let RangeLeft { mut request, left, last_page_bytes } = self;
-        let deadline = router.deadline(request.timeout_ms)?;
+        let deadline = kv.router.deadline(request.timeout_ms)?;
         // A stream that has begun waits for capacity rather than to fail, and reads no page in vain. The page takes its own after this is
         // released.
         let _capacity = match last_page_bytes {
             None => None,
             Some(bytes) => {
-                let capacity = responses::wait_for_capacity(&router.answer_bytes, bytes, deadline).await;
+                let capacity = responses::wait_for_capacity(&kv.router.answer_bytes, bytes, deadline).await;
                 Some(capacity.ok_or_else(responses::no_capacity)?)
             }
         };
-        let limit = router.page_items(left);
-        let page = router.page_by(who, &request, limit, deadline).await?;
+        let limit = kv.router.page_items(left);
+        let page = kv.page_by(who, &request, limit, deadline).await?;
         let bytes: usize = page.items.iter().map(approximate_bytes).sum();
         let left = left.saturating_sub(page.items.len() as u64);
         let range_left = page.next.filter(|_| left > 0).map(|next| {
@@ -234,20 +250,20 @@ pub(crate) fn error_without_details(router: &Router, headers: &HeaderMap) -> Opt
 }
 
 #[tonic::async_trait]
-impl Kv for Services {
+impl Kv for Handlers {
     async fn put(&self, request: Request<v1::PutRequest>) -> Answer<v1::PutResponse> {
         let (who, request) = self.open(request, |it| &mut it.timeout_ms);
-        self.measure("put", self.router.put(&who, request)).await
+        self.measure("put", self.services.kv.put(&who, request)).await
     }
 
     async fn get(&self, request: Request<v1::GetRequest>) -> Answer<v1::GetResponse> {
         let (who, request) = self.open(request, |it| &mut it.timeout_ms);
-        self.measure("get", self.router.get(&who, request)).await
+        self.measure("get", self.services.kv.get(&who, request)).await
     }
 
     async fn delete(&self, request: Request<v1::DeleteRequest>) -> Answer<v1::DeleteResponse> {
         let (who, request) = self.open(request, |it| &mut it.timeout_ms);
-        self.measure("delete", self.router.delete(&who, request)).await
+        self.measure("delete", self.services.kv.delete(&who, request)).await
     }
 
     type RangeStream = BoxStream<'static, Result<v1::RangeResponse, Status>>;
@@ -256,12 +272,12 @@ impl Kv for Services {
     async fn range(&self, request: Request<v1::RangeRequest>) -> Answer<Self::RangeStream> {
         let (who, request) = self.open(request, |it| &mut it.timeout_ms);
         let all = RangeLeft::of(request);
-        let services = self.clone();
+        let handlers = self.clone();
         let pages = stream::unfold(Some(all), move |range_left: Option<RangeLeft>| {
-            let (services, who) = (services.clone(), who.clone());
+            let (handlers, who) = (handlers.clone(), who.clone());
             async move {
-                let page = range_left?.next_page(&services.router, &who);
-                Some(match services.measure("range", page).await {
+                let page = range_left?.next_page(&handlers.services.kv, &who);
+                Some(match handlers.measure("range", page).await {
                     Ok(page) => {
                         let (page, range_left) = page.into_inner();
                         (Ok(page), range_left)
@@ -275,7 +291,7 @@ impl Kv for Services {
 
     async fn txn(&self, request: Request<v1::TxnRequest>) -> Answer<v1::TxnResponse> {
         let (who, request) = self.open(request, |it| &mut it.timeout_ms);
-        self.measure("txn", self.router.txn(&who, request)).await
+        self.measure("txn", self.services.kv.txn(&who, request)).await
     }
 
     type WatchStream = BoxStream<'static, Result<v1::WatchResponse, Status>>;
@@ -287,34 +303,34 @@ impl Kv for Services {
 
     async fn count(&self, request: Request<v1::RangeRequest>) -> Answer<v1::CountResponse> {
         let (who, request) = self.open(request, |it| &mut it.timeout_ms);
-        self.measure("range", self.router.count(&who, request)).await
+        self.measure("range", self.services.kv.count(&who, request)).await
     }
 
     async fn delete_range(&self, request: Request<v1::DeleteRangeRequest>) -> Answer<v1::DeleteRangeResponse> {
         let (who, request) = self.open(request, |it| &mut it.timeout_ms);
-        self.measure("delete", self.router.delete_range(&who, request)).await
+        self.measure("delete", self.services.kv.delete_range(&who, request)).await
     }
 
     async fn versions(&self, request: Request<v1::VersionsRequest>) -> Answer<v1::VersionsResponse> {
         let (who, request) = self.open(request, |it| &mut it.timeout_ms);
-        self.measure("range", self.router.versions(&who, request)).await
+        self.measure("range", self.services.kv.versions(&who, request)).await
     }
 
     async fn retention(&self, request: Request<v1::RetentionRequest>) -> Answer<v1::RetentionResponse> {
         let (who, request) = self.open(request, |it| &mut it.timeout_ms);
-        self.measure("retention", self.router.retention(&who, request)).await
+        self.measure("retention", self.services.kv.retention(&who, request)).await
     }
 }
 
 #[tonic::async_trait]
-impl Node for Services {
+impl Node for Handlers {
     async fn status(&self, _request: Request<v1::NodeStatusRequest>) -> Answer<v1::NodeStatusResponse> {
         status::node(&self.router, &self.boards).map(Response::new).map_err(Status::from)
     }
 }
 
 #[tonic::async_trait]
-impl Vitals for Services {
+impl Vitals for Handlers {
     async fn read(&self, request: Request<v1::VitalsRequest>) -> Answer<v1::VitalsResponse> {
         let told = self.console.vitals().tell(request.get_ref());
         Ok(Response::new(told))
@@ -361,6 +377,7 @@ mod tests {
         let mut node = TestNode::new(Config::default());
         node.set_leaders(1, 1);
         let router = node.router.clone();
+        let kv = KvService::new(router.clone());
         let range_left = |timeout_ms, last_page_bytes| RangeLeft {
             request: v1::RangeRequest { start: Bytes::from_static(b"k"), timeout_ms, ..v1::RangeRequest::default() },
             left: u64::MAX,
@@ -369,10 +386,10 @@ mod tests {
         let max = router.answer_bytes.max();
         assert!(router.answer_bytes.take(max, max));
         let last_page_bytes = Some(1 << 20);
-        let late = range_left(1, last_page_bytes).next_page(&router, Who::itself()).await;
+        let late = range_left(1, last_page_bytes).next_page(&kv, Who::itself()).await;
         let code = late.err().map(|late| late.code);
         assert_eq!(code, Some(ErrorCode::Overloaded));
-        let mut page = pin!(range_left(60_000, last_page_bytes).next_page(&router, Who::itself()));
+        let mut page = pin!(range_left(60_000, last_page_bytes).next_page(&kv, Who::itself()));
         assert!(poll!(page.as_mut()).is_pending());
         assert!(node.has_no_call(), "nothing is read before");
         router.answer_bytes.release(max);
@@ -380,7 +397,7 @@ mod tests {
         assert!(matches!(asked, ToConsensus::ReadIndex { .. }), "{asked:?}");
         // The first page does not wait: the gate has checked the capacity.
         assert!(router.answer_bytes.take(max - (2 << 20), max));
-        let mut first = pin!(range_left(60_000, None).next_page(&router, Who::itself()));
+        let mut first = pin!(range_left(60_000, None).next_page(&kv, Who::itself()));
         let asked = node.next_call(first.as_mut()).await;
         assert!(matches!(asked, ToConsensus::ReadIndex { .. }), "{asked:?}");
     }

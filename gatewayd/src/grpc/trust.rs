@@ -1,13 +1,13 @@
 //! The gRPC service of TamperLock.
 
-use super::{Answer, Services, with_timeout};
+use super::{Answer, Handlers, with_timeout};
 use crate::service::tamperlock;
 use mareedb_api::v1;
 use mareedb_api::v1::trust_server::Trust;
 use tonic::{Request, Response};
 
 #[tonic::async_trait]
-impl Trust for Services {
+impl Trust for Handlers {
     async fn status(&self, _request: Request<v1::TrustStatusRequest>) -> Answer<v1::TrustStatus> {
         Ok(Response::new(tamperlock::status(&self.router).await?))
     }

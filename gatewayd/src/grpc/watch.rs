@@ -1,7 +1,7 @@
 //! `Kv.Watch`, whose messages are encoded here. tonic keeps a buffer for each stream, as large as its largest message: 10,000 idle watches
 //! would keep 80 MiB, and 10 GiB once they have been sent a value of 1 MiB.
 
-use super::Services;
+use super::Handlers;
 use crate::auth::Who;
 use crate::limits::decoding::{self, Counted};
 use crate::service::watch::Watch;
@@ -40,18 +40,18 @@ fn frame(message: Result<v1::WatchResponse, ApiError>) -> Frame<Bytes> {
     }
 }
 
-async fn open(services: &Services, request: Request) -> Result<Watch, Status> {
-    let (router, decoder) = (&services.router, Counted::<(), v1::WatchRequest>::new(decoding::OF_REQUEST));
+async fn open(handlers: &Handlers, request: Request) -> Result<Watch, Status> {
+    let (router, decoder) = (&handlers.router, Counted::<(), v1::WatchRequest>::new(decoding::OF_REQUEST));
     let who: Who = request.extensions().get().cloned().expect("each request passes the gate");
     let mut messages = Streaming::new_request(decoder, request.into_body(), None, Some(router.body_bytes_max()));
     let request = messages.message().await?.ok_or_else(|| ApiError::bad_request("the request has no message"))?;
     // To its end: a body that is dropped before resets the stream.
     messages.trailers().await?;
-    Ok(services.measure("watch", Watch::open(router, &who, request)).await?.into_inner())
+    Ok(handlers.measure("watch", Watch::open(&handlers.services.watches, &who, request)).await?.into_inner())
 }
 
-pub(super) async fn serve(services: Services, request: Request) -> Response {
-    match open(&services, request).await {
+pub(super) async fn serve(handlers: Handlers, request: Request) -> Response {
+    match open(&handlers, request).await {
         Ok(watch) => {
             let frames = watch.into_stream().map(|message| Ok::<_, Infallible>(frame(message)));
             let mut response = Response::new(Body::new(StreamBody::new(frames)));

@@ -7,3 +7,4 @@ pub mod pauses;
 pub(crate) mod rate;
 pub mod responses;
 pub mod shutdown;
+pub(crate) mod sizes;

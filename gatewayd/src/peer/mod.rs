@@ -6,11 +6,9 @@ pub(crate) mod clock;
 mod dial;
 pub mod frame;
 
-use crate::daemons::{OnDrop, deliver};
 use crate::limits::pauses::Pauses;
 use bytes::Bytes;
 use frame::{Call, Frame, Purpose, Reply};
-use mareedb_ipc::Outbox;
 use mareedb_ipc::wire::gateway::Target;
 use mareedb_ipc::wire::lasting::command::Item;
 use mareedb_ipc::wire::lasting::hello::{NodeIdentity, PEER_PROTOCOL, PeerHello};
@@ -18,6 +16,7 @@ use mareedb_ipc::wire::lasting::inquiry::{Answer, Change};
 use mareedb_ipc::wire::lasting::restore::Record;
 use mareedb_ipc::wire::peer::{DownReason, PeerIn, PeerOut, Way};
 use mareedb_ipc::wire::{NodeId, RandomId};
+use mareedb_ipc::{Outbox, Refusal};
 use mareedb_tls::Certificate;
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, HashMap};
@@ -487,6 +486,36 @@ pub(crate) fn down_reason(error: &std::io::Error) -> DownReason {
         std::io::ErrorKind::PermissionDenied if error.to_string().starts_with(RECOVERED) => DownReason::Recovered,
         std::io::ErrorKind::PermissionDenied => DownReason::Rejected,
         _ => DownReason::Unreachable,
+    }
+}
+
+/// Passes a frame of a peer, or an event of a stream, on to consensusd.
+pub(crate) fn deliver(outbox: &Outbox, message: &PeerIn) {
+    let pushed = match message {
+        // A frame without space is lost as on a broken stream: its sender repeats it.
+        PeerIn::Frame { .. } => outbox.try_push(message),
+        // Events of streams are sent only once, and are small.
+        _ => outbox.push(message),
+    };
+    match pushed {
+        Ok(()) => {}
+        // It is repeated and never fits: the sender's rings are larger than this node's.
+        Err(refusal @ Refusal::TooLarge(_)) => tracing::error!(
+            %refusal,
+            "a frame of a peer is dropped: make ipc.peer_ring_bytes here as large as on the other nodes"
+        ),
+        Err(refusal @ Refusal::Full) => {
+            tracing::debug!(%refusal, "a frame of a peer is dropped");
+        }
+    }
+}
+
+/// Calls something when it is dropped.
+pub(crate) struct OnDrop<F: FnMut()>(pub(crate) F);
+
+impl<F: FnMut()> Drop for OnDrop<F> {
+    fn drop(&mut self) {
+        (self.0)();
     }
 }
 

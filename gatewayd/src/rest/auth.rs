@@ -22,7 +22,7 @@ pub(super) fn routes() -> axum::Router<App> {
 async fn status(State(app): State<App>, Extension(who): Extension<Who>, params: Params) -> Result<Response, Failure> {
     let request = v1::GetAuthRequest { secrets: params.flag("secrets")?, timeout_ms: params.timeout_ms() };
     params.finish()?;
-    Ok(json(&app.router.auth_status(&who, request).await?))
+    Ok(json(&app.services.auth.auth_status(&who, request).await?))
 }
 
 async fn change(
@@ -36,16 +36,16 @@ async fn change(
     crate::limits::decoding::check_json(&body, crate::limits::decoding::OF_JSON_REQUEST)?;
     let change: v1::AuthChange = serde_json::from_slice(body.strip_prefix("\u{feff}".as_bytes()).unwrap_or(&body))
         .map_err(|error| ApiError::bad_request(format!("the body is no change: {error}")))?;
-    Ok(json(&app.router.change_policy(&who, v1::AuthChange { timeout_ms, ..change }).await?))
+    Ok(json(&app.services.auth.change_policy(&who, v1::AuthChange { timeout_ms, ..change }).await?))
 }
 
 async fn who_am_i(State(app): State<App>, Extension(who): Extension<Who>, params: Params) -> Result<Response, Failure> {
     params.finish()?;
-    Ok(json(&app.router.who_am_i(&who).await?))
+    Ok(json(&app.services.auth.who_am_i(&who).await?))
 }
 
 async fn acts(State(app): State<App>, params: Params) -> Result<Response, Failure> {
     let request = v1::ActsRequest { limit: params.number("limit")?.unwrap_or(0), timeout_ms: params.timeout_ms() };
     params.finish()?;
-    Ok(json(&app.router.acts(request).await?))
+    Ok(json(&app.services.auth.acts(request).await?))
 }

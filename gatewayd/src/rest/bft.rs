@@ -25,7 +25,7 @@ async fn approve(app: &App, who: &Who, params: &Params, keys: Vec<Bytes>) -> Res
     let prefix =
         prefix.ok_or_else(|| ApiError::bad_request("parameter prefix is missing; an empty one means all keys"))?;
     let request = v1::GuardRequest { prefix, keys, timeout_ms: params.timeout_ms() };
-    Ok(json(&bft::set_guard(&app.router, who, request).await?))
+    Ok(json(&bft::set_guard(&app.services.cluster, who, request).await?))
 }
 
 pub(super) async fn set_guard(

@@ -3,8 +3,7 @@
 use super::App;
 use super::query::Params;
 use super::reply::{Failure, json};
-use crate::auth::{Need, Who};
-use crate::router::Fresh;
+use crate::auth::{Fresh, Need, Who};
 use axum::Extension;
 use axum::body::Body;
 use axum::extract::State;

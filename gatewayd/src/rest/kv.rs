@@ -94,7 +94,7 @@ pub(super) async fn put(
             app.router.check_value(format_args!("the value"), bytes)?;
         }
         (request.value, request.timeout_ms) = read_body(&app.router, body, deadline).await?;
-        let done = app.router.put_if(&who, request, &condition).await?;
+        let done = app.services.kv.put_if(&who, request, &condition).await?;
         Ok(json(&PutAnswer { key, revision: Decimal(done.revision) }))
     };
     app.measure("put", answer).await
@@ -128,10 +128,10 @@ pub(super) async fn get(
             timeout_ms: params.timeout_ms(),
         };
         params.finish()?;
-        let v1::GetResponse { item, age_ms } = app.router.get(&who, request).await?;
+        let v1::GetResponse { item, age_ms } = app.services.kv.get(&who, request).await?;
         let item = item.ok_or_else(|| {
             let age = age_ms.map(|ms| format!(" (as of at most {ms} ms ago)")).unwrap_or_default();
-            ApiError::new(ErrorCode::NotFound, format!("{} does not exist{age}", crate::service::kv::display_key(&key)))
+            ApiError::new(ErrorCode::NotFound, format!("{} does not exist{age}", crate::text::display_key(&key)))
         })?;
         let given = |number| Some(number).filter(|number| *number != 0);
         let more = number_headers([
@@ -145,7 +145,7 @@ pub(super) async fn get(
             revision_header(revision),
         ];
         if condition.if_match.is_some_and(|versions| !versions.matches(revision)) {
-            let what = format!("{} is at revision {revision}", crate::service::kv::display_key(&key));
+            let what = format!("{} is at revision {revision}", crate::text::display_key(&key));
             return Err(ApiError::new(ErrorCode::PreconditionFailed, what).into());
         }
         if condition.if_none_match.is_some_and(|versions| versions.matches(revision)) {
@@ -166,7 +166,7 @@ async fn versions(app: &App, who: &Who, params: &Params, key: bytes::Bytes, limi
         timeout_ms: params.timeout_ms(),
     };
     params.finish()?;
-    let (found, encoding) = (app.router.versions(who, request).await?, params.encoding());
+    let (found, encoding) = (app.services.kv.versions(who, request).await?, params.encoding());
     let document = convert_answer(&app.router, found.encoded_len(), move || {
         Ok(Json::of(&Versions { changes: Change::all(&found.changes, encoding)?, more: found.more }))
     });
@@ -204,7 +204,7 @@ pub(super) async fn delete_range(
                 .with_remedy("Use delete_range in a transaction.")
                 .into());
         }
-        Ok(json(&DeleteRangeAnswer::from(app.router.delete_range(&who, request).await?)))
+        Ok(json(&DeleteRangeAnswer::from(app.services.kv.delete_range(&who, request).await?)))
     };
     app.measure("delete", answer).await
 }
@@ -228,7 +228,8 @@ pub(super) async fn retention(
         };
         params.finish()?;
         let set = set.map(|(prefix, history_ms)| v1::RetainedPrefix { prefix, history_ms, oldest_revision: 0 });
-        let kept = app.router.retention(&who, v1::RetentionRequest { set, timeout_ms: params.timeout_ms() }).await?;
+        let kept =
+            app.services.kv.retention(&who, v1::RetentionRequest { set, timeout_ms: params.timeout_ms() }).await?;
         Ok(json(&Retention::from_proto(&kept, params.encoding()).map_err(not_text)?))
     };
     app.measure("retention", answer).await
@@ -257,7 +258,7 @@ pub(super) async fn delete(
             timeout_ms: params.timeout_ms(),
             ..v1::DeleteRequest::default()
         };
-        let done = app.router.delete_if(&who, request, &condition).await?;
+        let done = app.services.kv.delete_if(&who, request, &condition).await?;
         Ok(json(&DeleteAnswer::from(&done)))
     };
     app.measure("delete", answer).await
@@ -292,7 +293,7 @@ pub(super) async fn list(
         let counts = params.flag("count")?;
         params.finish()?;
         if counts {
-            let count = Box::pin(app.router.count(&who, request)).await?;
+            let count = Box::pin(app.services.kv.count(&who, request)).await?;
             return Ok(([revision_header(count.revision)], json(&CountAnswer::from(count))).into_response());
         }
         if let Some(token) = token {
@@ -300,7 +301,7 @@ pub(super) async fn list(
             crate::service::kv::continue_at(&mut request, revision, next);
         }
         let limit = app.router.page_items(request.limit);
-        let page = app.router.page(&who, &request, limit).await?;
+        let page = app.services.kv.page(&who, &request, limit).await?;
         let Page { items, revision, next, age_ms } = page;
         let token = next.map(|next| token::write(revision, &next));
         let encoding = params.encoding();
@@ -342,7 +343,7 @@ pub(super) async fn txn(
         (request.idempotency_key, request.signature) = (idempotency_key, signature);
         // It may have waited for a thread.
         request.timeout_ms = left_ms(deadline);
-        let done = app.router.txn(&who, request).await?;
+        let done = app.services.kv.txn(&who, request).await?;
         let document = convert(done.encoded_len(), move || {
             let document = TxnAnswer::from_proto(&done, encoding).map_err(|error| encoding_error(&done, error))?;
             Ok::<_, ApiError>(Json::of(&document))

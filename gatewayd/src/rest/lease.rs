@@ -58,7 +58,7 @@ async fn grant(
             idempotency_key: idempotency_key(&headers)?,
             timeout_ms: params.timeout_ms(),
         };
-        Ok(json(&document(&app.router.grant(&who, request).await?, &params)?))
+        Ok(json(&document(&app.services.leases.grant(&who, request).await?, &params)?))
     };
     app.measure("grant", answer).await
 }
@@ -71,7 +71,7 @@ async fn renew(
     headers: HeaderMap,
 ) -> Result<Response, Failure> {
     let answer = async {
-        let lease = app.router.renew(&who, lease_request(&id, &params, &headers)?).await?;
+        let lease = app.services.leases.renew(&who, lease_request(&id, &params, &headers)?).await?;
         Ok(json(&document(&lease, &params)?))
     };
     app.measure("renew", answer).await
@@ -85,7 +85,7 @@ async fn revoke(
     headers: HeaderMap,
 ) -> Result<Response, Failure> {
     let answer = async {
-        let done = app.router.revoke(&who, lease_request(&id, &params, &headers)?).await?;
+        let done = app.services.leases.revoke(&who, lease_request(&id, &params, &headers)?).await?;
         Ok(json(&RevokeAnswer { revision: Decimal(done.revision) }))
     };
     app.measure("revoke", answer).await
@@ -99,7 +99,7 @@ async fn look(
     headers: HeaderMap,
 ) -> Result<Response, Failure> {
     let answer = async {
-        let lease = app.router.look_at_lease(&who, lease_request(&id, &params, &headers)?).await?;
+        let lease = app.services.leases.look_at_lease(&who, lease_request(&id, &params, &headers)?).await?;
         Ok(json(&document(&lease, &params)?))
     };
     app.measure("leases", answer).await
@@ -113,7 +113,7 @@ async fn list(State(app): State<App>, Extension(who): Extension<Who>, params: Pa
             timeout_ms: params.timeout_ms(),
         };
         params.finish()?;
-        let found = app.router.list_leases(&who, request).await?.leases;
+        let found = app.services.leases.list_leases(&who, request).await?.leases;
         let leases = found.iter().map(|lease| document(lease, &params));
         Ok(json(&Leases { leases: leases.collect::<Result<_, _>>()? }))
     };
@@ -148,7 +148,7 @@ async fn lock(
         params.finish()?;
         // Checked before the write: what cannot be answered is not done.
         params.encoding().write(&request.name).map_err(not_text)?;
-        let held = app.router.lock(&who, request).await?;
+        let held = app.services.locks.lock(&who, request).await?;
         let key = params.encoding().write(&held.key).map_err(not_text)?;
         Ok(json(&LockAnswer { key, lease: Decimal(held.lease), token: Decimal(held.token) }))
     };
@@ -164,7 +164,8 @@ async fn holders(
     let answer = async {
         params.finish()?;
         let found = app
-            .router
+            .services
+            .locks
             .holders(&who, v1::HoldersRequest { name: name_of(&uri)?, timeout_ms: params.timeout_ms() })
             .await?;
         Ok(json(&Holders::from_proto(&found, params.encoding()).map_err(not_text)?))

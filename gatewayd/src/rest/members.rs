@@ -52,7 +52,7 @@ impl FromRequestParts<App> for Name {
 async fn change(app: &App, who: &Who, params: Params, action: MembersAction) -> Result<Response, Failure> {
     let deadline = app.router.deadline(params.timeout_ms())?;
     params.finish()?;
-    let jobs = app.router.change_members(who, action, deadline).await?;
+    let jobs = app.services.cluster.change_members(who, action, deadline).await?;
     Ok(json(&Jobs::from(&jobs)))
 }
 
@@ -115,7 +115,7 @@ pub(super) async fn install_licence(
     params.finish()?;
     let file = read_short_body(body, BYTES_MAX, deadline).await?;
     let file = file.ok_or_else(|| ApiError::bad_request(format!("a licence has at most {BYTES_MAX} bytes")))?;
-    let licence = licence::install(&app.router, &who, &file, deadline).await?;
+    let licence = licence::install(&app.services.cluster, &who, &file, deadline).await?;
     Ok(json(&Licence::from(&licence)))
 }
 
@@ -123,7 +123,7 @@ async fn set_drained(app: &App, name: &str, params: Params, drains: bool) -> Res
     let dry_run = params.flag("dry_run")?;
     let deadline = app.router.deadline(params.timeout_ms())?;
     params.finish()?;
-    app.router.drain(name, drains, dry_run, deadline).await?;
+    app.services.cluster.drain(name, drains, dry_run, deadline).await?;
     Ok(json(&serde_json::json!({})))
 }
 

@@ -24,8 +24,10 @@ pub(crate) use origin::{add_cors_headers, allowed_origin};
 pub use pages::Manual;
 
 use crate::console::Console;
+use crate::daemons::Boards;
 use crate::router::Router;
-use crate::status::{self, Boards};
+use crate::service::Services;
+use crate::status;
 use axum::extract::{Path, State};
 use axum::http::{HeaderValue, Method, StatusCode, Uri, header};
 use axum::middleware::{from_fn_with_state, map_response};
@@ -42,6 +44,7 @@ use std::sync::Arc;
 pub struct App {
     /// Carries out requests.
     pub router: Arc<Router>,
+    pub(crate) services: Arc<Services>,
     /// Boards of the other processes.
     pub boards: Arc<Boards>,
     /// Shows the cluster.
@@ -178,7 +181,7 @@ async fn transfer(State(app): State<App>, params: Params) -> Result<Response, Fa
     let to = params.text("to");
     let deadline = app.router.deadline(params.timeout_ms())?;
     params.finish()?;
-    let leader = app.router.transfer_to(to.as_deref().unwrap_or_default(), deadline).await?;
+    let leader = app.services.cluster.transfer_to(to.as_deref().unwrap_or_default(), deadline).await?;
     Ok(json(&TransferAnswer { leader }))
 }
 
@@ -204,7 +207,7 @@ async fn ready(State(app): State<App>) -> Response {
 }
 
 async fn metrics(State(app): State<App>) -> String {
-    metrics_page::text(&app.router, &app.boards)
+    metrics_page::text(&app.router, &app.services.watches, &app.boards)
 }
 
 /// An error as an answer.

@@ -23,7 +23,7 @@ pub(super) async fn split(
 ) -> Result<Response, Failure> {
     let request = v1::SplitRequest { key: params.bytes("key").unwrap_or_default(), timeout_ms: params.timeout_ms() };
     params.finish()?;
-    Ok(json(&partitions::split(&app.router, &who, request).await?))
+    Ok(json(&partitions::split(&app.services.cluster, &who, request).await?))
 }
 
 pub(super) async fn move_one(
@@ -40,5 +40,5 @@ pub(super) async fn move_one(
         timeout_ms: params.timeout_ms(),
     };
     params.finish()?;
-    Ok(json(&partitions::move_one(&app.router, &who, request).await?))
+    Ok(json(&partitions::move_one(&app.services.cluster, &who, request).await?))
 }

@@ -129,7 +129,7 @@ pub(super) async fn watch(
 ) -> Result<Response, Failure> {
     let opened = async {
         let params = Params::parse_with(uri.query().unwrap_or_default(), &["key", "prefix", "start", "end"])?;
-        Ok((Watch::open(&app.router, &who, request(&params, &headers)?).await?, params.encoding()))
+        Ok((Watch::open(&app.services.watches, &who, request(&params, &headers)?).await?, params.encoding()))
     };
     let (watch, encoding) = app.router.metrics.measure("watch", opened, Failure::code).await?;
     let mut cluster = app.router.cluster_id();

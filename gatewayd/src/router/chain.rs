@@ -4,7 +4,7 @@ use super::errors::{chain_error, consensus_error, quarantined, refusal};
 use super::{AttemptError, BUSY_RETRY_DELAY, Router};
 use crate::peer::CallError;
 use crate::peer::frame::{Call, Reply};
-use crate::service::tamperlock::is_quarantined;
+use crate::view::is_quarantined;
 use bytes::Bytes;
 use futures::future::join_all;
 use mareedb_api::{ApiError, ErrorCode};

@@ -4,7 +4,7 @@
 //! for it: one full disk must not stop a cluster.
 
 use super::Router;
-use crate::status::Boards;
+use crate::daemons::Boards;
 use mareedb_api::{ApiError, ErrorCode, v1};
 use mareedb_ipc::Gauge;
 use mareedb_ipc::wire::lasting::command::{Op, Txn};

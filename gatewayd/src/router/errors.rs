@@ -167,3 +167,11 @@ pub(super) fn refusal(outcome: Outcome) -> ApiError {
         other => ApiError::new(ErrorCode::OutcomeUnknown, format!("unexpected outcome {other:?}")),
     }
 }
+
+/// The error of a write that changes no data, and only serves a read: nothing is uncertain to the client.
+pub(crate) fn as_read_error(error: ApiError) -> ApiError {
+    match error.code {
+        ErrorCode::OutcomeUnknown => ApiError::new(ErrorCode::NoQuorum, "the leader did not answer in time"),
+        _ => error,
+    }
+}

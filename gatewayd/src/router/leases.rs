@@ -1,19 +1,19 @@
-//! Who may use a lease (ACCESS-8).
+//! Who may use a lease (ACCESS-8), and how a write makes its partition adopt one.
 //!
 //! A lease belongs to the user who granted it. Renewing it keeps its keys alive, and revoking it deletes them and makes their `on_expiry`
 //! puts, so both need the current permission to write those keys. A lease without a user belongs to everybody who has that permission.
 
-use super::{Fresh, Part, Router, lease_unknown, unexpected_answer};
+use super::{Part, Router, lease_unknown, unexpected_answer};
 use crate::auth::audit::{Entry, Event, Subject};
-use crate::auth::{Grant, Keys, Need, Who};
-use crate::service::lease::adopted::leases_of;
+use crate::auth::{Fresh, Grant, Keys, Need, Who};
 use bytes::Bytes;
-use mareedb_api::ApiError;
 use mareedb_api::keys::next_key;
 use mareedb_api::values::AuthMode;
+use mareedb_api::{ApiError, ErrorCode};
 use mareedb_ipc::wire::lasting::command::{Item, Op, Txn};
 use mareedb_ipc::wire::lasting::expiry::Life;
-use mareedb_ipc::wire::lasting::inquiry::{Answer, Question};
+use mareedb_ipc::wire::lasting::inquiry::{Answer, LeaseStatus, Question};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use tokio::time::Instant;
 
@@ -71,7 +71,7 @@ pub(crate) fn writes_all(grant: &Grant) -> bool {
 
 impl Router {
     /// Checks that the caller may use a lease. One that has ended is left to the request, whose retry gets its first outcome. The keys of
-    /// an owner who renews are left to [`Router::allow_renewal`].
+    /// an owner who renews are left to `LeaseService::allow_renewal`.
     pub(crate) async fn allow_lease(
         &self,
         who: &Who,
@@ -207,4 +207,54 @@ impl Router {
         };
         Ok(self.in_each(&[Default::default()], deadline(), read).await?.concat())
     }
+
+    /// Has the partition of a key adopt the leases of a transaction that still live. Returns whether there was one.
+    pub(crate) async fn adopt_leases(&self, key: &Bytes, txn: &Txn, deadline: Instant) -> Result<bool, ApiError> {
+        let mut has_adopted = false;
+        for lease in leases_of(txn).into_iter().filter(|_| !self.part_of(key).is_first()) {
+            if self
+                .leases_from(lease, 1, Fresh::Linearizable, deadline)
+                .await?
+                .pop()
+                .is_some_and(|first| first.id == lease)
+            {
+                let adopt =
+                    |part: Part| async move { self.write_in(&part, "grant", Op::AdoptLease { lease }, deadline).await };
+                self.in_each(&[(key.clone(), next_key(key))], deadline, adopt).await.map_err(|error| {
+                    match error.code {
+                        ErrorCode::NotFound => lease_unknown(lease),
+                        _ => crate::router::as_read_error(error),
+                    }
+                })?;
+                has_adopted = true;
+            }
+        }
+        Ok(has_adopted)
+    }
+
+    pub(crate) async fn leases_from(
+        &self,
+        from: u64,
+        limit: u32,
+        fresh: Fresh,
+        deadline: Instant,
+    ) -> Result<Vec<LeaseStatus>, ApiError> {
+        match self.inquire(Question::Leases { from, limit }, fresh, deadline).await? {
+            Answer::Leases(leases) => Ok(leases),
+            _ => Err(unexpected_answer()),
+        }
+    }
+}
+
+/// The leases that a transaction gives to keys.
+fn leases_of(txn: &Txn) -> BTreeSet<u64> {
+    let life = |op: &Op| match op {
+        Op::PutExpiring { life, .. } => Some(*life),
+        Op::Take(take) => take.to.as_ref()?.life,
+        _ => None,
+    };
+    txn.ops()
+        .filter_map(life)
+        .filter_map(|life| if let Life::Lease(lease) = life { Some(lease) } else { None })
+        .collect()
 }

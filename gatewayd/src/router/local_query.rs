@@ -2,6 +2,7 @@
 
 use super::errors::{consensus_error, inquiry_error};
 use super::{AttemptError, BUSY_RETRY_DELAY, Leader, Part, RETRY_DELAY, Router};
+use crate::auth::Fresh;
 use crate::peer::CallError;
 use crate::peer::frame::{Call, Reply};
 use mareedb_api::{ApiError, ErrorCode};
@@ -15,15 +16,6 @@ use tokio::time::{Instant, timeout_at};
 
 /// A reader that has not answered so long after its time counts as gone.
 const ANSWER_LIMIT: std::time::Duration = std::time::Duration::from_secs(1);
-
-/// What an answer has to show.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Fresh {
-    /// Every write that was acknowledged before the question.
-    Linearizable,
-    /// What this node has applied.
-    Local,
-}
 
 /// The error for the answer to another question. Both daemons are one executable.
 pub(crate) fn unexpected_answer() -> ApiError {
@@ -219,10 +211,5 @@ impl Router {
             }
             self.wait_to_retry(RETRY_DELAY, deadline).await;
         }
-    }
-
-    /// Whether this node leads a group. In BFT mode each one does, while there is a quorum.
-    pub(crate) fn leads(&self, group: GroupId) -> bool {
-        self.leader_of(group).is_ok_and(|leader| leader == Leader::Here)
     }
 }

@@ -5,6 +5,7 @@ mod authorize;
 mod chain;
 mod disk_space;
 pub(crate) mod errors;
+mod leader;
 pub(crate) mod leases;
 mod local_query;
 mod partitions;
@@ -19,32 +20,30 @@ mod write;
 
 pub(crate) use authorize::{Authorized, KeyRequest, ReadKey};
 pub(crate) use disk_space::{WriteKind, is_low_disk};
-pub(crate) use errors::{inquiry_error, lease_unknown, restoring};
-pub(crate) use local_query::{Fresh, unexpected_answer};
+pub(crate) use errors::{as_read_error, inquiry_error, lease_unknown, restoring};
+pub(crate) use local_query::unexpected_answer;
 pub(crate) use partitions::{Part, is_outdated, outdated};
 pub use staleness::Freshness;
 
 use crate::daemons::Calls;
-use crate::discovery::Discovery;
 use crate::limits::admission::{Admission, Kind, Slot};
 use crate::limits::byte_budget::ByteBudget;
-use crate::limits::pauses::{ConnectedAt, Pauses};
+use crate::limits::pauses::Pauses;
 use crate::limits::shutdown::Shutdown;
-use crate::peer::frame::{Call, Reply};
+use crate::limits::sizes::{check_length, items_within};
 use crate::peer::{CallError, Peers};
 use crate::telemetry::metrics::Hop;
 use mareedb_api::{ApiError, ErrorCode};
 use mareedb_config::Config;
-use mareedb_ipc::wire::gateway::Until;
 use mareedb_ipc::wire::view::ClusterView;
 use mareedb_ipc::wire::{GroupId, NodeId, Revision};
 use read_index::ReadIndexes;
 use session::Sessions;
-use std::pin::Pin;
+use std::fmt::Arguments;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::Semaphore;
-use tokio::time::{Instant, sleep};
+use tokio::time::Instant;
 use trace::Trace;
 
 /// Delay before the next attempt, unless a new view comes first.
@@ -100,22 +99,13 @@ pub struct Router {
     pub shutdown: Shutdown,
     /// Counters and histograms of requests.
     pub metrics: crate::telemetry::metrics::Metrics,
-    /// The nodes that were discovered.
-    pub discovery: Discovery,
     /// Who may do what.
     pub access: crate::auth::Access,
     pub(crate) audit: crate::auth::audit::Audit,
-    /// Whether a restore was under way when this node has last looked.
-    pub(crate) is_restoring: std::sync::atomic::AtomicBool,
     pub(crate) disk_space: disk_space::DiskSpace,
-    pub(crate) recent_backups: crate::service::backup::partitions::RecentBackups,
-    /// The watches of this node.
-    pub(crate) feeds: crate::service::watch::Feeds,
     /// The highest revision that a partition has told this node.
     highest_seen: std::sync::atomic::AtomicU64,
-    /// Renewals of leases that wait for their entry.
-    pub(crate) renewals: crate::service::lease::Renewals,
-    pub(crate) checked_leases: crate::service::lease::CheckedLeases,
+    pub(crate) checked_leases: crate::auth::CheckedLeases,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -191,16 +181,11 @@ impl Router {
             watch_bytes: crate::limits::responses::WatchBudget::new(
                 largest_bytes.max(1 << 20).saturating_mul(LARGEST_WATCH_MESSAGES),
             ),
-            discovery: Discovery::new(&config),
             access: crate::auth::Access::default(),
             audit: crate::auth::audit::Audit::new(&config),
-            is_restoring: false.into(),
             disk_space: disk_space::DiskSpace::default(),
-            recent_backups: crate::service::backup::partitions::RecentBackups::default(),
-            feeds: crate::service::watch::Feeds::default(),
             highest_seen: 0.into(),
-            renewals: crate::service::lease::Renewals::default(),
-            checked_leases: crate::service::lease::CheckedLeases::default(),
+            checked_leases: crate::auth::CheckedLeases::default(),
             config,
             metrics: crate::telemetry::metrics::Metrics::default(),
         })
@@ -272,13 +257,6 @@ impl Router {
         let error =
             ApiError::new(ErrorCode::Unsupported, format!("{what} need BFT mode, and this cluster is in Raft mode"));
         Err(error.with_remedy("See docs/bft.md. In Raft mode a receipt proves a write: docs/receipts.md."))
-    }
-
-    /// A hash of the groups' leaders, to notice changes.
-    pub fn leaders_hash(&self) -> u64 {
-        let view = self.view();
-        let groups = view.iter().flat_map(|view| &view.groups);
-        groups.filter_map(|group| group.leader).fold(0, |sum, leader| sum.rotate_left(7) ^ leader.0)
     }
 
     /// The partition of a key, and whether this node has a replica of it that can be read.
@@ -381,118 +359,66 @@ impl Router {
         Err(self.not_ready())
     }
 
-    pub(crate) fn leader_of(&self, group: GroupId) -> Result<Leader, AttemptError> {
-        let view = self.view();
-        let Some(view) = view.as_deref() else {
-            return Err(self.no_group());
-        };
-        let Some(state) = view.group(group) else {
-            return Err(self.no_group());
-        };
-        if let Some(bft) = &view.bft {
-            // BFT-10: each node serves its own clients.
-            return match bft.has_quorum {
-                _ if view.quarantine.is_some() || view.lacks_data => Err(AttemptError::Final(self.not_ready())),
-                true => Ok(Leader::Here),
-                false => {
-                    Err(AttemptError::NotProposed(ErrorCode::NoQuorum, crate::diagnostics::bft::halted(view, bft)))
-                }
-            };
+    /// A hop of a request begins now, and of a client's one if there is a trace.
+    fn enter(&self, trace: Option<&Trace<'_>>, hop: Hop, node: Option<NodeId>) -> std::time::Instant {
+        let began = std::time::Instant::now();
+        if let Some(trace) = trace {
+            trace.enter(hop, node, began);
         }
-        match state.leader {
-            None => Err(AttemptError::NotProposed(ErrorCode::NoQuorum, errors::no_leader(view, state))),
-            Some(leader) if view.me.id == Some(leader) => Ok(Leader::Here),
-            Some(leader) => match view.member(leader) {
-                Some(member) => Ok(Leader::At(leader, member.addr.clone())),
-                None => Err(self.no_group()),
-            },
-        }
+        began
     }
 
-    /// Until when a command of this connection may be proposed whose client waits until `deadline`.
-    pub(crate) fn permit(&self, connected_at: ConnectedAt, deadline: Instant) -> Result<Until, AttemptError> {
-        // ONCE-2
-        let until = self.pauses.permit(connected_at).ok_or_else(|| {
-            let why = "this node has stood still, and this came over a connection from before, where it may have waited for long; nothing was done";
-            let error = ApiError::new(ErrorCode::NotReady, why);
-            AttemptError::Final(error.with_remedy("Send it again over a new connection."))
-        })?;
-        let left = deadline.saturating_duration_since(Instant::now());
-        if left.is_zero() {
-            let why = "its time was over before it could be proposed";
-            return Err(AttemptError::NotProposed(ErrorCode::NotReady, why.into()));
+    /// The hop that began then is over. Returns how long it took.
+    fn leave(&self, trace: Option<&Trace<'_>>, hop: Hop, began: std::time::Instant) -> Duration {
+        let ended = std::time::Instant::now();
+        let took = ended.saturating_duration_since(began);
+        self.metrics.record_hop(hop, took);
+        if let Some(trace) = trace {
+            trace.leave(hop, ended);
         }
-        Ok(until.min(Until::after(self.pauses.check(), left)))
+        took
     }
 
-    /// Waits for a new view, but no longer than `delay`.
-    pub(crate) async fn wait_to_retry(&self, delay: Duration, deadline: Instant) {
-        let mut view = self.calls.watch_view();
-        let delay = sleep(delay.min(deadline.saturating_duration_since(Instant::now())));
-        tokio::select! {
-            _ = view.changed() => {}
-            () = delay => {}
+    /// The deadline for this `timeout_ms`; 0: the default.
+    ///
+    /// # Errors
+    /// BAD_REQUEST: it is more than the limit.
+    pub fn deadline(&self, timeout_ms: u64) -> Result<Instant, ApiError> {
+        let max = self.config.limits.timeout_ms_max;
+        if timeout_ms > max {
+            // The client library reads the limit from these words.
+            return Err(ApiError::bad_request(format!("timeout_ms is {timeout_ms}, at most {max}")));
         }
+        let ms = if timeout_ms == 0 { mareedb_api::DEFAULT_TIMEOUT_MS.min(max) } else { timeout_ms };
+        Ok(Instant::now() + Duration::from_millis(ms))
     }
 
-    /// Awaits a leader's answer, unless another one takes its place: the old one may wait for its disk, or for nodes that do not listen to
-    /// it any more, and the new one can be asked the same at once (ONCE-1).
-    async fn unless_leader_changes<T>(
-        &self,
-        group: GroupId,
-        leader: &Leader,
-        answer: Pin<&mut impl Future<Output = Result<T, AttemptError>>>,
-    ) -> Result<T, AttemptError> {
-        tokio::select! {
-            biased;
-            answer = answer => answer,
-            () = self.other_leader(group, Some(leader)) => Err(AttemptError::Uncertain),
+    /// `at` names the key in the error.
+    pub(crate) fn check_key(&self, at: Arguments<'_>, key: &[u8]) -> Result<(), ApiError> {
+        if key.is_empty() {
+            return Err(ApiError::bad_request(format!("{at} is empty")));
         }
+        check_length(at, key, self.config.limits.key_bytes_max)
     }
 
-    /// Waits until a group has another leader than this one, if any.
-    async fn other_leader(&self, group: GroupId, than: Option<&Leader>) {
-        let mut view = self.calls.watch_view();
-        loop {
-            if self.leader_of(group).is_ok_and(|now| Some(&now) != than) {
-                return;
-            }
-            if view.changed().await.is_err() {
-                break;
-            }
+    /// `at` names the value in the error.
+    pub(crate) fn check_value(&self, at: Arguments<'_>, bytes: u64) -> Result<(), ApiError> {
+        let max = self.config.limits.value_bytes_max;
+        if bytes > max {
+            return Err(ApiError::new(ErrorCode::ValueTooLarge, format!("{at} has {bytes} bytes, at most {max}")));
         }
-        // No more views: the process ends.
-        std::future::pending().await
+        Ok(())
     }
 
-    /// Has another node carry out a call.
-    pub(crate) fn forward(
-        &self,
-        addr: &str,
-        deadline: Instant,
-        call: Call,
-    ) -> impl Future<Output = Result<Reply, AttemptError>> {
-        self.forward_for(None, None, addr, deadline, call)
+    /// Most items of a page for this `limit`; 0: as many as allowed.
+    pub fn page_items(&self, limit: u64) -> u32 {
+        items_within(limit, self.config.limits.page_items_max)
     }
 
-    /// [`Router::forward`] for a client's request, to this node.
-    async fn forward_for(
-        &self,
-        trace: Option<&Trace<'_>>,
-        node: Option<NodeId>,
-        addr: &str,
-        deadline: Instant,
-        call: Call,
-    ) -> Result<Reply, AttemptError> {
-        let began = self.enter(trace, Hop::Forward, node);
-        let is_write = matches!(call, Call::Propose { .. });
-        let within = deadline.saturating_duration_since(Instant::now()).min(FORWARD_LIMIT);
-        let reply = self.peers.call(addr, deadline, within, call).await;
-        let took = self.leave(trace, Hop::Forward, began);
-        if is_write {
-            self.metrics.record_forwarded_write(took);
-        }
-        reply.map_err(AttemptError::from)
+    /// Empty while there is none.
+    pub(crate) fn cluster_id(&self) -> String {
+        let id = self.view().and_then(|view| view.me.cluster);
+        id.map(|id| id.to_string()).unwrap_or_default()
     }
 }
 

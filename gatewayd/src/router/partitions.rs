@@ -1,12 +1,16 @@
 //! Work in several partitions: which ones a range has, how each is asked, and how their clocks come to one revision.
 
 use super::errors::refusal;
-use super::{AttemptError, Fresh, RETRY_DELAY, Router, unexpected_answer};
+use super::scan::merge;
+use super::{AttemptError, Authorized, Freshness, RETRY_DELAY, Router, unexpected_answer};
+use crate::auth::Fresh;
+use crate::limits::admission::Kind;
 use bytes::Bytes;
 use futures::StreamExt;
 use futures::future::try_join_all;
 use mareedb_api::{ApiError, ErrorCode};
-use mareedb_ipc::wire::lasting::command::{Command, Outcome, encode_command};
+use mareedb_ipc::wire::lasting::command::{Command, Order, Outcome, encode_command};
+use mareedb_ipc::wire::lasting::forwarded::{Query, ReadResponse, Sorted};
 use mareedb_ipc::wire::lasting::inquiry::{Answer, Question, ReplicaStatus};
 use mareedb_ipc::wire::lasting::log::KeyRange;
 use mareedb_ipc::wire::view::GroupView;
@@ -220,5 +224,58 @@ impl Router {
             self.wait_to_retry(RETRY_DELAY, deadline).await;
         }
         Err(why)
+    }
+
+    /// Reads a range over borders. One moment of several partitions takes their leaders: so it is linearizable, whatever was allowed.
+    /// All are read as of one revision, so that the page and those after it show one moment.
+    pub(super) async fn scan(
+        &self,
+        kind: Kind,
+        query: &Authorized<Query>,
+        deadline: Instant,
+    ) -> Result<ReadResponse, ApiError> {
+        let scan = query.as_sorted().ok_or_else(outdated)?;
+        let revision = match scan.revision {
+            Some(revision) => revision,
+            None => self.common_revision(&[(scan.start.clone(), scan.end.clone())], deadline).await?,
+        };
+        loop {
+            match self.scan_at(kind, query, &scan, revision, deadline).await {
+                Err(error) if is_outdated(&error) && Instant::now() < deadline => {
+                    self.wait_to_retry(RETRY_DELAY, deadline).await
+                }
+                done => return done,
+            }
+        }
+    }
+
+    async fn scan_at(
+        &self,
+        kind: Kind,
+        query: &Authorized<Query>,
+        scan: &Sorted,
+        revision: Revision,
+        deadline: Instant,
+    ) -> Result<ReadResponse, ApiError> {
+        let mut parts = self.parts(&scan.start, &scan.end);
+        if scan.order == Order::KeyDescending {
+            parts.reverse();
+        }
+        let is_by_key = matches!(scan.order, Order::Key | Order::KeyDescending);
+        let mut all =
+            ReadResponse { items: Vec::new(), elections: Vec::new(), more: false, revision, applied_index: 0 };
+        for part in parts {
+            // One item beyond a full page says whether there are more.
+            let taken = if is_by_key { u32::try_from(all.items.len()).unwrap_or(u32::MAX) } else { 0 };
+            let Some(query) = query.within(&part.range, revision, scan.limit.saturating_sub(taken).max(1)) else {
+                continue;
+            };
+            let start = part.range.start.clone().max(scan.start.clone());
+            merge(scan, &mut all, self.read_in_one(kind, &start, &query, Freshness::Linearizable, deadline).await?);
+            if is_by_key && all.more {
+                break;
+            }
+        }
+        Ok(all)
     }
 }

@@ -1,8 +1,8 @@
 //! Keeps this node's policy as new as it can: by the view, which has this node's own rows, and by the meta group's leader.
 
 use super::errors::{consensus_error, read_error};
-use super::{AttemptError, BUSY_RETRY_DELAY, Fresh, Leader, RETRY_DELAY, Router};
-use crate::auth::Policy;
+use super::{AttemptError, BUSY_RETRY_DELAY, Leader, RETRY_DELAY, Router};
+use crate::auth::{Fresh, Policy};
 use crate::peer::frame::{Call, Reply};
 use bytes::Bytes;
 use mareedb_api::{ApiError, ErrorCode};
@@ -142,5 +142,19 @@ impl Router {
     /// Follows the policy, for ever.
     pub(crate) async fn follow_policy(self: Arc<Self>) {
         tokio::join!(biased; self.follow_views(), self.follow_leader());
+    }
+
+    /// Takes an encoded policy, unless a newer one is in force.
+    pub fn offer_policy(&self, encoded: &bytes::Bytes) {
+        let before = self.access.policy(Fresh::Local);
+        if before.as_ref().is_some_and(|before| before.encoded == *encoded) {
+            return;
+        }
+        let policy = Policy::decode(encoded.clone());
+        if before.as_ref().is_some_and(|before| before.document.number >= policy.document.number) {
+            return;
+        }
+        self.peers().tls.set_rules(policy.is_used(), &policy.document.refused_certificates);
+        self.access.set_policy(policy);
     }
 }

@@ -3,17 +3,23 @@
 
 use super::errors::{consensus_error, read_error};
 use super::trace::Trace;
-use super::{AttemptError, Authorized, BUSY_RETRY_DELAY, Fresh, Freshness, Leader, RETRY_DELAY, Router, about_to_stop};
-use crate::auth::Who;
+use super::{AttemptError, Authorized, BUSY_RETRY_DELAY, Freshness, Leader, RETRY_DELAY, Router, about_to_stop};
+use crate::auth::{Fresh, Who};
 use crate::limits::admission::Kind;
 use crate::peer::frame::{Call, Reply};
 use crate::telemetry::metrics::Hop;
 use mareedb_api::{ApiError, ErrorCode};
-use mareedb_ipc::wire::GroupId;
 use mareedb_ipc::wire::lasting::forwarded::{ConsensusError, Query, ReadError, ReadRequest, ReadResponse};
+use mareedb_ipc::wire::{FIRST_DATA_GROUP, GroupId};
 use std::pin::pin;
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, timeout, timeout_at};
+
+/// Time that this node has to apply an index that it knows. Most are applied long ago, and a reader with much to do may be late.
+const KNOWN_WAIT: Duration = Duration::from_millis(10);
+/// Time between two questions by which a node knows how old its copy is.
+const AGE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Longest call that waits for a future revision, before the next one.
 const REVISION_WAIT: Duration = Duration::from_secs(1);
@@ -244,9 +250,7 @@ impl Router {
             Err(error) => Err(consensus_error(error)),
         }
     }
-}
 
-impl Router {
     /// The error for a stale read while this node has no copy to read from.
     fn no_copy(&self) -> ApiError {
         let error = self.not_ready();
@@ -291,14 +295,6 @@ impl Router {
         }
     }
 
-    /// Whether a leader's node knows the question for a read index.
-    pub(super) fn can_ask(&self, leader: &Leader) -> bool {
-        match leader {
-            Leader::Here => true,
-            Leader::At(_, addr) => self.peers.has_release(addr, 0, 2),
-        }
-    }
-
     /// Reads linearizably on this node by an index that the leader is asked for. `None`: the leader has to serve it, since this node is not
     /// far enough, or cannot.
     async fn read_by_new_index(
@@ -328,7 +324,7 @@ impl Router {
 
     /// Reads on this node if the index is applied there within `wait`, and the answer comes within `limit`. If that is an error, the leader's
     /// counts.
-    pub(super) async fn read_applied(
+    async fn read_applied(
         &self,
         trace: &Trace<'_>,
         read: &ReadRequest,
@@ -352,6 +348,67 @@ impl Router {
             self.read_indexes.on_failed();
         }
         result
+    }
+
+    /// Reads on this node, within `limit`, if what it has is known to be at most so old. `None`: somebody has to be asked.
+    async fn read_if_new_enough(
+        &self,
+        trace: &Trace<'_>,
+        read: &ReadRequest,
+        max_age: Duration,
+        limit: Duration,
+    ) -> Option<ReadResponse> {
+        if self.lacks_data() {
+            return None;
+        }
+        let min_index = match read.query.revision() {
+            // What was there at a revision never changes: it is enough that this node has come so far.
+            Some(_) => 0,
+            None => self.known_index(read.group, max_age)?,
+        };
+        let response = self.read_applied(trace, read, min_index, KNOWN_WAIT, limit);
+        response.await.ok()
+    }
+
+    /// Asks for a read index once a second, for ever: when no leader answers any more, it is too late to find out how old the copy is.
+    pub(crate) async fn measure_age(self: Arc<Self>) {
+        loop {
+            self.refresh_index(FIRST_DATA_GROUP);
+            tokio::time::sleep(AGE_INTERVAL).await;
+        }
+    }
+
+    fn refresh_index(&self, group: GroupId) {
+        if let Ok(leader) = self.leader_of(group)
+            && self.can_ask(&leader)
+        {
+            self.read_indexes.refresh(group, leader);
+        }
+    }
+
+    /// How old a copy is at most that has applied this index (LIN-4). `None`: that is not known.
+    pub(crate) fn age(&self, group: GroupId, applied_index: u64) -> Option<Duration> {
+        let now_us = self.pauses.check();
+        // The other partitions are asked only while somebody wants to know: they may sleep.
+        let lately_us = now_us.saturating_sub(AGE_INTERVAL.as_secs() * 1_000_000);
+        if group != FIRST_DATA_GROUP && self.read_indexes.known.since(group, lately_us).is_none() {
+            self.refresh_index(group);
+        }
+        let began_us = self.read_indexes.known.last_upto(group, applied_index)?;
+        (began_us >= self.pauses.last_end_us()).then(|| Duration::from_micros(now_us.saturating_sub(began_us)))
+    }
+
+    /// A read index that was asked for at most so long ago.
+    pub(super) fn known_index(&self, group: GroupId, max_age: Duration) -> Option<u64> {
+        let now_us = self.pauses.check();
+        let before = |age: Duration| now_us.saturating_sub(u64::try_from(age.as_micros()).unwrap_or(u64::MAX));
+        // LIN-4. After a pause that only other nodes' clocks have shown, this one's says nothing of what was before.
+        let since_us = before(max_age).max(self.pauses.last_end_us());
+        let known = self.read_indexes.known.since(group, since_us)?;
+        if known.last_us < before(max_age / 2) {
+            self.refresh_index(group);
+        }
+        Some(known.index)
     }
 }
 

@@ -4,21 +4,11 @@
 //! question says how old the replica is at most, by the clock of this node alone (LIN-4). While such reads come, the node asks anew before
 //! the last answer is too old for them.
 
-use super::Router;
-use super::trace::Trace;
 use mareedb_api::{ApiError, ErrorCode};
-use mareedb_ipc::wire::lasting::forwarded::{ReadRequest, ReadResponse};
-use mareedb_ipc::wire::{FIRST_DATA_GROUP, GroupId};
+use mareedb_ipc::wire::GroupId;
 use parking_lot::Mutex;
 use std::collections::HashMap;
-use std::sync::Arc;
 use std::time::Duration;
-
-/// Time that this node has to apply an index that it knows. Most are applied long ago, and a reader with much to do may be late.
-const KNOWN_WAIT: Duration = Duration::from_millis(10);
-
-/// Time between two questions by which a node knows how old its copy is.
-const AGE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// What a read has to show.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -54,69 +44,6 @@ impl Freshness {
     }
 }
 
-impl Router {
-    /// Reads on this node, within `limit`, if what it has is known to be at most so old. `None`: somebody has to be asked.
-    pub(super) async fn read_if_new_enough(
-        &self,
-        trace: &Trace<'_>,
-        read: &ReadRequest,
-        max_age: Duration,
-        limit: Duration,
-    ) -> Option<ReadResponse> {
-        if self.lacks_data() {
-            return None;
-        }
-        let min_index = match read.query.revision() {
-            // What was there at a revision never changes: it is enough that this node has come so far.
-            Some(_) => 0,
-            None => self.known_index(read.group, max_age)?,
-        };
-        let response = self.read_applied(trace, read, min_index, KNOWN_WAIT, limit);
-        response.await.ok()
-    }
-
-    /// Asks for a read index once a second, for ever: when no leader answers any more, it is too late to find out how old the copy is.
-    pub(crate) async fn measure_age(self: Arc<Self>) {
-        loop {
-            self.refresh_index(FIRST_DATA_GROUP);
-            tokio::time::sleep(AGE_INTERVAL).await;
-        }
-    }
-
-    fn refresh_index(&self, group: GroupId) {
-        if let Ok(leader) = self.leader_of(group)
-            && self.can_ask(&leader)
-        {
-            self.read_indexes.refresh(group, leader);
-        }
-    }
-
-    /// How old a copy is at most that has applied this index (LIN-4). `None`: that is not known.
-    pub(crate) fn age(&self, group: GroupId, applied_index: u64) -> Option<Duration> {
-        let now_us = self.pauses.check();
-        // The other partitions are asked only while somebody wants to know: they may sleep.
-        let lately_us = now_us.saturating_sub(AGE_INTERVAL.as_secs() * 1_000_000);
-        if group != FIRST_DATA_GROUP && self.read_indexes.known.since(group, lately_us).is_none() {
-            self.refresh_index(group);
-        }
-        let began_us = self.read_indexes.known.last_upto(group, applied_index)?;
-        (began_us >= self.pauses.last_end_us()).then(|| Duration::from_micros(now_us.saturating_sub(began_us)))
-    }
-
-    /// A read index that was asked for at most so long ago.
-    fn known_index(&self, group: GroupId, max_age: Duration) -> Option<u64> {
-        let now_us = self.pauses.check();
-        let before = |age: Duration| now_us.saturating_sub(u64::try_from(age.as_micros()).unwrap_or(u64::MAX));
-        // LIN-4. After a pause that only other nodes' clocks have shown, this one's says nothing of what was before.
-        let since_us = before(max_age).max(self.pauses.last_end_us());
-        let known = self.read_indexes.known.since(group, since_us)?;
-        if known.last_us < before(max_age / 2) {
-            self.refresh_index(group);
-        }
-        Some(known.index)
-    }
-}
-
 /// The read indexes that leaders have given, by group.
 #[derive(Default)]
 pub(super) struct KnownIndexes(Mutex<HashMap<GroupId, Vec<KnownIndex>>>);
@@ -132,9 +59,9 @@ struct KnownIndex {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Known {
     /// The index that has to be applied.
-    index: u64,
+    pub(super) index: u64,
     /// When the last question began.
-    last_us: u64,
+    pub(super) last_us: u64,
 }
 
 impl KnownIndexes {
@@ -160,7 +87,7 @@ impl KnownIndexes {
     }
 
     /// When the last question began whose answer is no later than this index.
-    fn last_upto(&self, group: GroupId, index: u64) -> Option<u64> {
+    pub(super) fn last_upto(&self, group: GroupId, index: u64) -> Option<u64> {
         let groups = self.0.lock();
         let last = groups.get(&group)?.iter().rfind(|known| known.index <= index)?;
         Some(last.began_us)

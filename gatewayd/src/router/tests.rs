@@ -2,10 +2,10 @@
 
 use super::*;
 use crate::auth::Who;
-use crate::daemons::Pump;
 use crate::daemons::tests::{Consensus, gateway, later};
+use crate::daemons::{Boards, Pump};
+use crate::service::Services;
 use crate::stats::Vitals;
-use crate::status::Boards;
 use bytes::Bytes;
 use mareedb_api::v1;
 use mareedb_ipc::testing::NodeInProcess;
@@ -21,10 +21,12 @@ use mareedb_ipc::world::up_us;
 use mareedb_ipc::{Lane, Role};
 use std::fmt::Debug;
 use std::pin::Pin;
+use tokio::time::sleep;
 
 /// Node 1 of three, with its gateway and without the others.
 pub(crate) struct TestNode {
     pub(crate) router: Arc<Router>,
+    pub(crate) services: Arc<Services>,
     pump: Pump,
     consensus: Consensus,
     _node: NodeInProcess,
@@ -38,7 +40,7 @@ impl TestNode {
         let router = Router::new(calls, peers, Sessions::new(), config);
         router.offer_policy(&Bytes::new());
         router.access.confirm(Instant::now());
-        TestNode { router, pump, consensus: Consensus::new(&node), _node: node }
+        TestNode { services: Services::new(&router), router, pump, consensus: Consensus::new(&node), _node: node }
     }
 
     /// What this node knows of itself and others, which asks nobody by itself.

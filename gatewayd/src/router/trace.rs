@@ -141,28 +141,6 @@ impl Drop for Trace<'_> {
     }
 }
 
-impl Router {
-    /// A hop of a request begins now, and of a client's one if there is a trace.
-    pub(super) fn enter(&self, trace: Option<&Trace<'_>>, hop: Hop, node: Option<NodeId>) -> Instant {
-        let began = Instant::now();
-        if let Some(trace) = trace {
-            trace.enter(hop, node, began);
-        }
-        began
-    }
-
-    /// The hop that began then is over. Returns how long it took.
-    pub(super) fn leave(&self, trace: Option<&Trace<'_>>, hop: Hop, began: Instant) -> Duration {
-        let ended = Instant::now();
-        let took = ended.saturating_duration_since(began);
-        self.metrics.record_hop(hop, took);
-        if let Some(trace) = trace {
-            trace.leave(hop, ended);
-        }
-        took
-    }
-}
-
 /// The steps of a write that this node led, within the time from when it was sent to consensusd until its outcome came. What consensusd does not
 /// account for is the wait until it took the write.
 pub(crate) fn leader_steps(steps: &WriteSteps, from: Duration, took: Duration) -> Vec<Step> {

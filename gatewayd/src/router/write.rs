@@ -3,12 +3,12 @@
 use super::errors::{consensus_error, refusal};
 use super::session::Request;
 use super::trace::Trace;
-use super::{AttemptError, Authorized, FORWARD_LIMIT, Fresh, Leader, Part, RETRY_DELAY, Router};
-use crate::auth::{Need, Who};
+use super::{AttemptError, Authorized, FORWARD_LIMIT, Leader, Part, RETRY_DELAY, Router};
+use crate::auth::{Fresh, Need, Who};
 use crate::limits::pauses::ConnectedAt;
 use crate::peer::frame::{Call, Reply};
-use crate::service::kv::display_key;
 use crate::telemetry::metrics::Hop;
+use crate::text::display_key;
 use bytes::Bytes;
 use mareedb_api::{ApiError, ErrorCode};
 use mareedb_config::MESSAGE_EXTRA_BYTES;

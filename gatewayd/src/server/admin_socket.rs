@@ -3,7 +3,7 @@
 use super::middleware::Gate;
 use super::{Port, ServerContext, serve_admin};
 use crate::auth::{Client, Transport};
-use crate::status::Boards;
+use crate::daemons::Boards;
 use mareedb_ipc::posted::{ADMIN_FD, inherited};
 use mareedb_ipc::{Cell, DaemonStatus, Role};
 use nix::unistd::{Pid, getpgid};

@@ -14,6 +14,7 @@ use crate::limits::responses::Watchdog;
 use crate::peer::Peers;
 use crate::peer::frame::MAGIC;
 use crate::router::Router;
+use crate::service::kv::KvService;
 use crate::tls::{HANDSHAKE, Renewals, Socket};
 use client_stream::ClientStream;
 use futures::FutureExt;
@@ -83,6 +84,8 @@ pub enum Port {
 pub struct ServerContext {
     /// Carries out requests.
     pub router: Arc<Router>,
+    /// Serves the gRPC fast path.
+    pub kv: Arc<KvService>,
     /// Streams to other nodes.
     pub peers: Arc<Peers>,
     /// Turns true at a graceful stop.
@@ -238,7 +241,7 @@ async fn serve_connection(
         return serve_http(&context, stream, gate, renewals, &watchdog, true).await;
     }
     let (near, far) = tokio::io::duplex(PIPE_BYTES);
-    let socket = ClientSocket::new(context.router.clone(), gate.client().clone(), stream, near, watchdog.answers());
+    let socket = ClientSocket::new(context.kv.clone(), gate.client().clone(), stream, near, watchdog.answers());
     // A task of its own, which ends with this one: hyper has nothing to do for most requests.
     let mut serving = JoinSet::new();
     serving.spawn(pauses::serve(gate.connected_at(), socket.run()));
@@ -384,8 +387,10 @@ mod tests {
         let pump = gateway(node);
         let (calls, peers) = (pump.calls.clone(), pump.peers.clone());
         let (stop, stopping) = watch::channel(false);
+        let router = Router::new(calls, peers.clone(), Sessions::new(), Config::default());
         let context = ServerContext {
-            router: Router::new(calls, peers.clone(), Sessions::new(), Config::default()),
+            kv: KvService::new(router.clone()),
+            router,
             peers,
             stop: stopping,
             clients: Arc::default(),

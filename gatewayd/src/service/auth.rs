@@ -3,11 +3,12 @@
 use crate::auth::caller::{TOKEN_PREFIX, token_hash};
 use crate::auth::password::{PASSWORD_BYTES, random};
 use crate::auth::policy::{is_used, mode_of};
-use crate::auth::{Need, Policy, Secrets, Transport, Who, apply};
-use crate::router::{Fresh, Router};
-use crate::service::bft::hex;
+use crate::auth::{Fresh, Need, Policy, Secrets, Transport, Who, apply};
+use crate::router::Router;
+use crate::service::cluster::{ClusterAdmin, precondition};
 use crate::service::kv::left_ms;
-use crate::stats::{ask_others, is_newcomer_closed};
+use crate::service::stats_client::ask_others;
+use crate::text::hex;
 use bytes::Bytes;
 use mareedb_api::values::{AuthMode, Power};
 use mareedb_api::{ApiError, ErrorCode, v1};
@@ -18,6 +19,7 @@ use mareedb_ipc::wire::lasting::members::{ACT_ROWS, Act, MembersAction};
 use mareedb_ipc::world::wall_ms;
 use mareedb_trust::hash::sha256;
 use prost::Message;
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout_at};
 
@@ -29,18 +31,27 @@ const HIDDEN: &str = "hidden";
 /// A member's name, what protects it unless it does not say, and who came there without credentials.
 type Member = (String, Option<v1::Security>, Vec<v1::AnonymousCaller>);
 
-fn precondition(why: impl Into<String>, remedy: &str) -> ApiError {
-    ApiError::new(ErrorCode::PreconditionFailed, why).with_remedy(remedy)
+/// Manages users, roles and tokens.
+pub(crate) struct AuthService {
+    router: Arc<Router>,
+    cluster: Arc<ClusterAdmin>,
 }
 
-impl Router {
+impl AuthService {
+    pub(super) fn new(router: Arc<Router>, cluster: Arc<ClusterAdmin>) -> Arc<AuthService> {
+        Arc::new(AuthService { router, cluster })
+    }
+
     /// Asks all members that are online.
     async fn members_security(&self, anonymous: bool) -> Vec<Member> {
-        let me = self.view().map(|view| view.me.name.clone()).unwrap_or_default();
-        let mut all =
-            vec![(me.clone(), Some(crate::service::security::status(self)), self.access.anonymous.lately(&me))];
+        let me = self.router.view().map(|view| view.me.name.clone()).unwrap_or_default();
+        let mut all = vec![(
+            me.clone(),
+            Some(crate::service::security::status(&self.router)),
+            self.router.access.anonymous.lately(&me),
+        )];
         let request = v1::VitalsRequest { slow_since_unix_ms: u64::MAX, anonymous, ..v1::VitalsRequest::default() };
-        all.extend(ask_others(self, request).await.into_iter().map(|(name, told)| {
+        all.extend(ask_others(&self.router, request).await.into_iter().map(|(name, told)| {
             let told = told.unwrap_or_default();
             (name, told.status.and_then(|status| status.security), told.anonymous)
         }));
@@ -48,28 +59,12 @@ impl Router {
         all
     }
 
-    /// In BFT mode each node has its own users, and gets all keys. So a closed node approves only a new node that is closed, too.
-    pub(crate) async fn check_newcomer_is_closed(&self, addr: &str, deadline: Instant) -> Result<(), ApiError> {
-        if !self.is_bft() || Policy::decode(self.newest_policy(deadline).await?).mode != AuthMode::Closed {
-            return Ok(());
-        }
-        let what = match is_newcomer_closed(self, addr).await {
-            Some(true) => return Ok(()),
-            Some(false) => "would serve all keys without credentials",
-            None => "does not say whether it needs credentials",
-        };
-        Err(precondition(
-            format!("this node is closed, and the node at {addr} {what}: in BFT mode each node has its own users"),
-            "Start that node and close it first, on its machine: maree-db-cli user add, and maree-db-cli auth close. Nothing was approved.",
-        ))
-    }
-
     /// ACCESS-3: users mean nothing while anybody can pose as a node. In BFT mode no node's word counts, and each keeps its own users.
     async fn require_tls(&self) -> Result<(), ApiError> {
-        let is_alone = self.view().is_some_and(|view| view.members.len() == 1);
+        let is_alone = self.router.view().is_some_and(|view| view.members.len() == 1);
         let mut members = self.members_security(false).await;
         members.retain(|(_, security, _)| match security {
-            _ if self.is_bft() => self.config.tls.mode != TlsMode::Required,
+            _ if self.router.is_bft() => self.router.config.tls.mode != TlsMode::Required,
             Some(security) => security.tls_mode != TlsMode::Required.as_str(),
             None => true,
         });
@@ -93,7 +88,7 @@ impl Router {
         let user = change.add_user.as_mut().or(change.change_user.as_mut());
         secrets.password_hash = match user.and_then(|user| user.password.take()) {
             Some(password) if PASSWORD_BYTES.contains(&password.len()) => {
-                Some(self.access.passwords.hash(password).await?)
+                Some(self.router.access.passwords.hash(password).await?)
             }
             Some(password) if !password.is_empty() => {
                 return Err(ApiError::bad_request("a password has 8 to 1024 bytes"));
@@ -131,15 +126,20 @@ impl Router {
         secrets: &Secrets,
         deadline: Instant,
     ) -> Result<u64, ApiError> {
-        if !self.is_bft() {
+        if !self.router.is_bft() {
             // MEM-6: a node that does not know users would ask nobody.
-            self.await_watch_level(deadline).await?;
+            self.router.await_watch_level(deadline).await?;
         }
         loop {
-            let before = Policy::decode(self.newest_policy(deadline).await?);
+            let before = Policy::decode(self.router.newest_policy(deadline).await?);
             if !matches!(who.client.transport, Transport::Socket | Transport::Itself) {
                 // SEC-10: the caller must be an admin under the very policy that the change replaces.
-                self.require(who, "admin", Need::Power(Power::Admin), self.grant_of(who, &before, true).await)?;
+                self.router.require(
+                    who,
+                    "admin",
+                    Need::Power(Power::Admin),
+                    self.router.grant_of(who, &before, true).await,
+                )?;
             }
             let (mut next, what) = apply(&before.document, change, secrets)?;
             if next == before.document {
@@ -148,14 +148,14 @@ impl Router {
             if !before.is_used() {
                 self.require_tls().await?;
             }
-            if next.refused_certificates != before.document.refused_certificates && !self.is_bft() {
+            if next.refused_certificates != before.document.refused_certificates && !self.router.is_bft() {
                 self.check_refusals(&next).await?;
             }
             next.number += 1;
             let policy = next.encode_to_vec();
             let action =
                 MembersAction::SetPolicy { replaces: sha256(&[&before.encoded]), policy: policy.clone(), what };
-            match self.change_members(who, action, deadline).await {
+            match self.cluster.change_members(who, action, deadline).await {
                 // Somebody else was quicker.
                 Err(error) if error.code == ErrorCode::PreconditionFailed && Instant::now() + SPREAD.1 < deadline => {
                     sleep(SPREAD.1).await
@@ -165,7 +165,7 @@ impl Router {
                 }
                 Err(error) => return Err(error),
                 Ok(_) => {
-                    self.offer_policy(&policy.into());
+                    self.router.offer_policy(&policy.into());
                     return Ok(next.number);
                 }
             }
@@ -178,7 +178,7 @@ impl Router {
         loop {
             let mut members = self.members_security(false).await;
             members.retain(|(_, security, _)| security.as_ref().is_none_or(|it| it.auth_number < number));
-            let view = self.view();
+            let view = self.router.view();
             let is_online =
                 |name: &str| view.as_ref().and_then(|view| view.member_named(name)).is_some_and(|it| it.online);
             if Instant::now() >= until || !members.iter().any(|(name, ..)| is_online(name)) {
@@ -194,19 +194,20 @@ impl Router {
         who: &Who,
         mut change: v1::AuthChange,
     ) -> Result<v1::AuthChanged, ApiError> {
-        let deadline = self.deadline(change.timeout_ms)?;
+        let deadline = self.router.deadline(change.timeout_ms)?;
         let late =
             |_| ApiError::new(ErrorCode::Overloaded, "too many passwords wait to be hashed; nothing was changed");
         let (secrets, token) = timeout_at(deadline, self.secrets(&mut change)).await.map_err(late)??;
         let number = self.write_policy(who, &change, &secrets, deadline).await?;
-        let behind = if self.is_bft() { Vec::new() } else { self.await_members(number, deadline).await };
-        Ok(v1::AuthChanged { number, token, behind, is_local: self.is_bft() })
+        let behind = if self.router.is_bft() { Vec::new() } else { self.await_members(number, deadline).await };
+        Ok(v1::AuthChanged { number, token, behind, is_local: self.router.is_bft() })
     }
 
     /// The policy, and how it is followed.
     pub(crate) async fn auth_status(&self, who: &Who, request: v1::GetAuthRequest) -> Result<v1::AuthStatus, ApiError> {
         who.does(if request.secrets { "export the users" } else { "list the users" });
-        let mut policy = Policy::decode(self.newest_policy(self.deadline(request.timeout_ms)?).await?).document;
+        let mut policy =
+            Policy::decode(self.router.newest_policy(self.router.deadline(request.timeout_ms)?).await?).document;
         for user in policy.users.iter_mut().filter(|_| !request.secrets) {
             let hashes = user.tokens.iter_mut().map(|token| &mut token.hash).chain([&mut user.password_hash]);
             hashes.filter(|hash| !hash.is_empty()).for_each(|hash| *hash = HIDDEN.into());
@@ -222,8 +223,8 @@ impl Router {
 
     /// Who a caller is taken for.
     pub(crate) async fn who_am_i(&self, who: &Who) -> Result<v1::Caller, ApiError> {
-        let grant = self.allow(who, "whoami", Need::Nothing, Fresh::Local, self.deadline(0)?).await?;
-        let mode = self.access.policy(Fresh::Local).map(|policy| policy.mode.into());
+        let grant = self.router.allow(who, "whoami", Need::Nothing, Fresh::Local, self.router.deadline(0)?).await?;
+        let mode = self.router.access.policy(Fresh::Local).map(|policy| policy.mode.into());
         Ok(v1::Caller {
             user: grant.user.clone(),
             by: who.by(),
@@ -234,20 +235,20 @@ impl Router {
 
     /// The last acts of operators, from this node's rows.
     pub(crate) async fn acts(&self, request: v1::ActsRequest) -> Result<v1::Acts, ApiError> {
-        if self.is_bft() {
+        if self.router.is_bft() {
             return Err(ApiError::new(
                 ErrorCode::Unsupported,
                 "in BFT mode each node has its operator's acts in its audit log",
             )
             .with_remedy("See docs/audit.md."));
         }
-        let deadline = self.deadline(request.timeout_ms)?;
+        let deadline = self.router.deadline(request.timeout_ms)?;
         let (mut start, mut acts) = (Bytes::from(ACT_ROWS), Vec::new());
         loop {
             let end = mareedb_api::keys::after_prefix(ACT_ROWS.as_bytes());
             let query =
                 Query::Range { start, end, limit: u32::MAX, max_bytes: 256 << 10, revision: None, keys_only: false };
-            let page = self.read_rows(query, deadline).await?;
+            let page = self.router.read_rows(query, deadline).await?;
             for item in &page.items {
                 let act = decode_first::<(u8, Act)>(&item.value).ok();
                 acts.extend(act.map(|((_, act), _)| (item.mod_revision, act)));
@@ -269,12 +270,13 @@ impl Router {
 
     /// The policy for a backup. A passer-by gets no hash of a password, which could be guessed at leisure.
     pub(crate) async fn policy_to_back_up(&self, who: &Who, deadline: Instant) -> Result<Bytes, ApiError> {
-        let policy = self.policy_for(Need::AnyKey, Fresh::Linearizable, deadline).await?;
+        let policy = self.router.policy_for(Need::AnyKey, Fresh::Linearizable, deadline).await?;
         if !policy.is_used() {
             return Ok(Bytes::new());
         }
         let mut document = policy.document.clone();
         let is_user = self
+            .router
             .grant_of(who, &policy, true)
             .await
             .is_ok_and(|grant| grant.lacks(Need::Power(Power::Backup)).is_none() && !grant.user.is_empty());
@@ -286,7 +288,7 @@ impl Router {
 
     /// Whether a backup has users, roles or a mode that this cluster does not have. A restore that goes on has brought them already.
     pub(crate) async fn lacks_users_of(&self, theirs: Bytes, deadline: Instant) -> Result<bool, ApiError> {
-        let (theirs, own) = (Policy::decode(theirs), Policy::decode(self.newest_policy(deadline).await?));
+        let (theirs, own) = (Policy::decode(theirs), Policy::decode(self.router.newest_policy(deadline).await?));
         let users = |policy: &Policy| -> Vec<_> {
             policy.document.users.iter().map(|user| (user.name.clone(), user.rights.clone())).collect()
         };
@@ -308,7 +310,7 @@ impl Router {
         if !is_used(&theirs) {
             return Ok(None);
         }
-        if self.is_bft() && mode_of(&theirs) == AuthMode::Closed {
+        if self.router.is_bft() && mode_of(&theirs) == AuthMode::Closed {
             let mut open = self.members_security(false).await;
             open.retain(|(_, security, _)| {
                 security.as_ref().is_none_or(|it| it.auth_mode != AuthMode::Closed.as_str())
@@ -323,7 +325,7 @@ impl Router {
                 ));
             }
         }
-        let own = Policy::decode(self.newest_policy(deadline).await?);
+        let own = Policy::decode(self.router.newest_policy(deadline).await?);
         if own.is_used() {
             let would_open = mode_of(&theirs) == AuthMode::Closed && own.mode != AuthMode::Closed;
             let why = "the backup is of a closed cluster, and this one has users of its own and is open";
@@ -333,7 +335,7 @@ impl Router {
                 Ok(None)
             };
         }
-        let allowed = self.allow(who, "restore", Need::Power(Power::Admin), Fresh::Linearizable, deadline).await;
+        let allowed = self.router.allow(who, "restore", Need::Power(Power::Admin), Fresh::Linearizable, deadline).await;
         allowed.map_err(|error| {
             ApiError::new(error.code, "the backup has users, and only an admin brings those in")
                 .with_remedy("Restore it as root on a node's machine, without --endpoint. --without-users leaves its keys open to all.")

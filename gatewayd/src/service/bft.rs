@@ -1,9 +1,12 @@
 //! BFT mode for clients (docs/bft.md): the status, guards, and attested reads. REST and gRPC both call this.
 
-use crate::auth::Who;
+use crate::auth::{Fresh, Who};
 use crate::diagnostics;
-use crate::router::{Fresh, ReadKey, Router};
-use crate::service::tamperlock::{self, node_name, verifier_key};
+use crate::router::{ReadKey, Router};
+use crate::service::cluster::ClusterAdmin;
+use crate::service::tamperlock::{self, verifier_key};
+use crate::text::hex;
+use crate::view::node_name;
 use bytes::Bytes;
 use mareedb_api::{ApiError, SCHEMA_VERSION, v1};
 use mareedb_ipc::wire::NodeId;
@@ -24,10 +27,6 @@ pub(crate) fn status(router: &Router) -> Result<v1::BftStatus, ApiError> {
     let view = router.view().filter(|view| view.bft.is_some() || !router.is_bft());
     let view = view.ok_or_else(|| router.not_ready())?;
     Ok(document(&view, &tamperlock::chains(router, &view)))
-}
-
-pub(crate) fn hex(bytes: &[u8]) -> String {
-    bytes.iter().fold(String::new(), |text, byte| format!("{text}{byte:02x}"))
 }
 
 fn key_text(view: &ClusterView, node: NodeId, key: &[u8]) -> String {
@@ -106,21 +105,21 @@ fn validator(view: &ClusterView, validator: &ValidatorView) -> v1::Validator {
 
 /// Has this node approve a guard. Returns the status, which shows the guard or who approves it so far.
 pub(crate) async fn set_guard(
-    router: &Router,
+    cluster: &ClusterAdmin,
     who: &Who,
     request: v1::GuardRequest,
 ) -> Result<v1::BftStatus, ApiError> {
-    router.require_bft("guards")?;
-    let deadline = router.deadline(request.timeout_ms)?;
+    cluster.router.require_bft("guards")?;
+    let deadline = cluster.router.deadline(request.timeout_ms)?;
     let keys = request.keys.iter().map(|key| <[u8; 32]>::try_from(&key[..]));
     let keys =
         keys.collect::<Result<_, _>>().map_err(|_| ApiError::bad_request("an Ed25519 public key has 32 bytes"))?;
     let guards = |view: &Option<Arc<ClusterView>>| Some(view.as_ref()?.bft.as_ref()?.guards.clone());
-    let before = guards(&router.view());
-    router.change_members(who, MembersAction::Guard { prefix: request.prefix.into(), keys }, deadline).await?;
-    let mut views = router.calls().watch_view();
+    let before = guards(&cluster.router.view());
+    cluster.change_members(who, MembersAction::Guard { prefix: request.prefix.into(), keys }, deadline).await?;
+    let mut views = cluster.router.calls().watch_view();
     let _ = timeout_at(deadline.min(Instant::now() + BLOCK_WAIT), views.wait_for(|view| guards(view) != before)).await;
-    status(router)
+    status(&cluster.router)
 }
 
 /// Reads a key, with the signatures of more validators than can lie.

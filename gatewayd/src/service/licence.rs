@@ -2,7 +2,7 @@
 //! that.
 
 use crate::auth::Who;
-use crate::router::Router;
+use crate::service::cluster::ClusterAdmin;
 use mareedb_api::values::LicenceState;
 use mareedb_api::{ApiError, v1};
 use mareedb_ipc::wire::lasting::members::MembersAction;
@@ -54,16 +54,21 @@ fn describe(text: &str, there: usize, now: SystemTime) -> v1::Licence {
 ///
 /// # Errors
 /// It is no licence, or the cluster cannot write at this moment.
-pub async fn install(router: &Router, who: &Who, file: &[u8], deadline: Instant) -> Result<v1::Licence, ApiError> {
+pub(crate) async fn install(
+    cluster: &ClusterAdmin,
+    who: &Who,
+    file: &[u8],
+    deadline: Instant,
+) -> Result<v1::Licence, ApiError> {
     let refused = |problem: Problem| ApiError::bad_request(problem.to_string()).with_remedy("Nothing was changed.");
     Licence::read(file).map_err(refused)?;
     let text = as_text(file).map_err(refused)?;
     let action = MembersAction::InstallLicence { text: text.clone() };
-    router.change_members(who, action, deadline).await?;
+    cluster.change_members(who, action, deadline).await?;
     // So that whoever asks this node next sees it.
-    let mut views = router.calls().watch_view();
+    let mut views = cluster.router.calls().watch_view();
     let shows = |view: &Option<Arc<ClusterView>>| view.as_ref().is_some_and(|view| view.licence == text);
     let _ = timeout_at(deadline, views.wait_for(shows)).await;
-    let there = router.view().map_or(0, |view| view.members.len());
+    let there = cluster.router.view().map_or(0, |view| view.members.len());
     Ok(describe(&text, there, SystemTime::now()))
 }

@@ -2,11 +2,13 @@
 //!
 //! Nothing of this is in a node's memory: a client can go on waiting at another one, and could do all of it by itself.
 
-use crate::auth::{Keys, Need, Who};
+use crate::auth::{Fresh, Keys, Need, Who};
 use crate::limits::pauses;
-use crate::router::{Fresh, Router, about_to_stop, unexpected_answer};
-use crate::service::kv::{continue_at, display_key, left_ms};
-use crate::service::watch::Watch;
+use crate::router::{Router, about_to_stop, unexpected_answer};
+use crate::service::kv::{KvService, continue_at, left_ms};
+use crate::service::lease::LeaseService;
+use crate::service::watch::{Watch, WatchService};
+use crate::text::display_key;
 use bytes::Bytes;
 use mareedb_api::keys::lease_in_name;
 use mareedb_api::v1::compare::Target;
@@ -56,14 +58,31 @@ fn grant_key(request: &v1::LockRequest) -> String {
         return key.clone();
     }
     let parts = [key.as_bytes(), &request.name, &request.value].map(|part| sha256(&[part]));
-    format!("lock-{}", crate::service::bft::hex(&sha256(&[parts.as_flattened()])))
+    format!("lock-{}", crate::text::hex(&sha256(&[parts.as_flattened()])))
 }
 
-impl Router {
+/// Implements locks with keys, leases and watches.
+pub(crate) struct LockService {
+    router: Arc<Router>,
+    kv: Arc<KvService>,
+    leases: Arc<LeaseService>,
+    watches: Arc<WatchService>,
+}
+
+impl LockService {
+    pub(super) fn new(
+        router: Arc<Router>,
+        kv: Arc<KvService>,
+        leases: Arc<LeaseService>,
+        watches: Arc<WatchService>,
+    ) -> Arc<LockService> {
+        Arc::new(LockService { router, kv, leases, watches })
+    }
+
     /// LEASE-5: tokens are revisions, and only those of one partition are sure to grow from holder to holder.
     fn check_queue_in_one_partition(&self, name: &[u8]) -> Result<(), ApiError> {
         let [start, end] = queue_range(name);
-        if self.parts(&start, &end).len() == 1 {
+        if self.router.parts(&start, &end).len() == 1 {
             return Ok(());
         }
         let why = format!("{} cannot name a lock: a partition border lies within its queue", display_key(name));
@@ -77,8 +96,8 @@ impl Router {
         who: &Who,
         request: v1::HoldersRequest,
     ) -> Result<v1::HoldersResponse, ApiError> {
-        self.check_key(format_args!("the lock's name"), &request.name)?;
-        self.queue_of(who, &request.name, false, self.deadline(request.timeout_ms)?).await
+        self.router.check_key(format_args!("the lock's name"), &request.name)?;
+        self.queue_of(who, &request.name, false, self.router.deadline(request.timeout_ms)?).await
     }
 
     async fn queue_of(
@@ -92,12 +111,13 @@ impl Router {
         let mut request = v1::RangeRequest { start, end, keys_only, ..v1::RangeRequest::default() };
         let mut items = Vec::new();
         loop {
-            let page = self.page_by(who, &request, self.page_items(0), deadline).await?;
+            let page = self.kv.page_by(who, &request, self.router.page_items(0), deadline).await?;
             items.extend(page.items.into_iter().filter(|item| is_in_queue(name, item) || is_detached(name, item)));
             let Some(next) = page.next else {
-                let may_have_level = self.view().is_some_and(|view| view.level >= PARTITION_LEVEL);
+                let may_have_level = self.router.view().is_some_and(|view| view.level >= PARTITION_LEVEL);
                 if may_have_level && items.iter().any(|item| is_detached(name, item)) {
-                    let answer = self.inquire(Question::PartitionLevelSince, Fresh::Linearizable, deadline).await?;
+                    let answer =
+                        self.router.inquire(Question::PartitionLevelSince, Fresh::Linearizable, deadline).await?;
                     let Answer::PartitionLevelSince(since) = answer else { return Err(unexpected_answer()) };
                     items.retain(|item| is_in_queue(name, item) || keeps_place(item, since));
                 }
@@ -114,12 +134,12 @@ impl Router {
         who: &Who,
         request: v1::LockRequest,
     ) -> Result<v1::LockResponse, ApiError> {
-        self.check_key(format_args!("the lock's name"), &request.name)?;
+        self.router.check_key(format_args!("the lock's name"), &request.name)?;
         // Each step is checked, too. This names the right, and comes before a lease is granted.
-        let (queue, deadline) = ([&request.name[..], b"/"].concat(), self.deadline(request.timeout_ms)?);
-        self.allow(who, "lock", Need::Write(Keys::Prefix(&queue)), Fresh::Linearizable, deadline).await?;
+        let (queue, deadline) = ([&request.name[..], b"/"].concat(), self.router.deadline(request.timeout_ms)?);
+        self.router.allow(who, "lock", Need::Write(Keys::Prefix(&queue)), Fresh::Linearizable, deadline).await?;
         self.check_queue_in_one_partition(&request.name)?;
-        let max = self.config.limits.timeout_ms_max;
+        let max = self.router.config.limits.timeout_ms_max;
         if request.wait_ms > max {
             return Err(ApiError::bad_request(format!("wait_ms is {}, at most {max}", request.wait_ms))
                 .with_remedy("Ask again and again, with a lease and keep_place."));
@@ -132,11 +152,11 @@ impl Router {
             }
         }
         // In a task of its own, which leaves the queue also when the client has gone.
-        let (router, who, (answer, answered)) = (self.clone(), who.clone(), oneshot::channel());
-        tokio::spawn(pauses::serve(self.pauses.connection(), async move {
+        let (service, who, (answer, answered)) = (self.clone(), who.clone(), oneshot::channel());
+        tokio::spawn(pauses::serve(self.router.pauses.connection(), async move {
             match request.lease {
-                0 => router.lock_with_ttl(&who, request, answer).await,
-                _ => drop(answer.send(router.lock_with_lease(&who, &request).await)),
+                0 => service.lock_with_ttl(&who, request, answer).await,
+                _ => drop(answer.send(service.lock_with_lease(&who, &request).await)),
             }
         }));
         answered.await.unwrap_or_else(|_| Err(about_to_stop()))
@@ -152,7 +172,7 @@ impl Router {
         // A repeat with the same idempotency key has the same lease, and may hold the lock: so that one is left to end by itself.
         let is_repeatable = !request.idempotency_key.is_empty();
         let (ttl_ms, timeout_ms, idempotency_key) = (request.ttl_ms, request.timeout_ms, grant_key(&request));
-        request.lease = match self.grant(who, v1::GrantRequest { ttl_ms, idempotency_key, timeout_ms }).await {
+        request.lease = match self.leases.grant(who, v1::GrantRequest { ttl_ms, idempotency_key, timeout_ms }).await {
             Ok(granted) => granted.lease,
             Err(error) => return drop(answer.send(Err(error))),
         };
@@ -160,18 +180,18 @@ impl Router {
         let renew = async {
             if is_repeatable {
                 // The grant may be that of an earlier attempt.
-                let _ = self.renew(who, about.clone()).await;
+                let _ = self.leases.renew(who, about.clone()).await;
             }
             loop {
                 sleep(Duration::from_millis(ttl_ms / 3)).await;
                 // If the lease ends, so does the wait.
-                let _ = self.renew(who, about.clone()).await;
+                let _ = self.leases.renew(who, about.clone()).await;
             }
         };
         let wait = async {
             let held = self.lock_with_lease(who, &request).await?;
             // The client's time begins now.
-            self.renew(who, about.clone()).await.map(|_| held)
+            self.leases.renew(who, about.clone()).await.map(|_| held)
         };
         let is_held = tokio::select! {
             held = wait => held.is_ok() & answer.send(held).is_ok(),
@@ -180,7 +200,7 @@ impl Router {
         };
         if !is_held && !is_repeatable {
             // The caller may have lost its permission, and its key must not become the holder.
-            let _ = self.revoke(Who::itself(), about).await;
+            let _ = self.leases.revoke(Who::itself(), about).await;
         }
     }
 
@@ -188,8 +208,8 @@ impl Router {
     /// find that.
     #[cfg(feature = "faults")]
     async fn adopted(&self, who: &Who, request: &v1::LockRequest) -> Option<v1::LockResponse> {
-        std::fs::metadata(format!("{}/lock-keys-adopted", self.config.server.data_dir)).ok()?;
-        let queue = self.queue_of(who, &request.name, false, self.deadline(0).ok()?);
+        std::fs::metadata(format!("{}/lock-keys-adopted", self.router.config.server.data_dir)).ok()?;
+        let queue = self.queue_of(who, &request.name, false, self.router.deadline(0).ok()?);
         let holder = queue.await.ok()?.items.into_iter().next()?;
         (holder.value == request.value).then_some(v1::LockResponse {
             key: holder.key,
@@ -220,7 +240,7 @@ impl Router {
             timeout_ms,
             ..v1::TxnRequest::default()
         };
-        Ok(self.txn(who, request).await?.succeeded)
+        Ok(self.kv.txn(who, request).await?.succeeded)
     }
 
     async fn lock_with_lease(
@@ -243,9 +263,9 @@ impl Router {
             timeout_ms,
             ..v1::PutRequest::default()
         };
-        let put_at = self.put(who, put).await?.revision;
+        let put_at = self.kv.put(who, put).await?.revision;
         loop {
-            let deadline = self.deadline(timeout_ms)?;
+            let deadline = self.router.deadline(timeout_ms)?;
             // LEASE-5: one read shows both that the own key is still there, and that none is older.
             let queue = self.queue_of(who, &request.name, true, deadline).await?;
             // A split may have come during the wait.
@@ -256,9 +276,9 @@ impl Router {
                     .with_remedy("Ask for the lock again, with a new lease if that has ended."));
             };
             if place == 0 {
-                if !self.part_of(&key).is_first() {
+                if !self.router.part_of(&key).is_first() {
                     // LEASE-6: there the key outlives its lease for a moment.
-                    self.living_lease(lease, deadline).await?;
+                    self.leases.living_lease(lease, deadline).await?;
                 }
                 return Ok(v1::LockResponse { key, lease, token: queue.items[0].create_revision });
             }
@@ -288,10 +308,10 @@ impl Router {
                 ..v1::WatchRequest::default()
             };
             let changed = async {
-                let mut watch = Watch::open(self, who, watched).await?;
+                let mut watch = Watch::open(&self.watches, who, watched).await?;
                 loop {
                     match watch.next().await? {
-                        message if message.stale => return Err(self.not_ready()),
+                        message if message.stale => return Err(self.router.not_ready()),
                         message if message.changes.is_empty() => {}
                         _ => return Ok(()),
                     }

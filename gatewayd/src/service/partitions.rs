@@ -2,25 +2,19 @@
 
 use crate::auth::Who;
 use crate::router::Router;
-use crate::service::tamperlock::node_name;
+use crate::service::cluster::ClusterAdmin;
+use crate::view::{able_voters, node_name};
 use mareedb_api::{ApiError, SCHEMA_VERSION, v1};
 use mareedb_ipc::wire::lasting::command::PARTITION_LEVEL;
 use mareedb_ipc::wire::lasting::members::MembersAction;
 use mareedb_ipc::wire::lasting::partition::{BORDER_BYTES_MAX, PartitionAction};
-use mareedb_ipc::wire::view::{ClusterView, GroupView, MemberView};
+use mareedb_ipc::wire::view::{ClusterView, GroupView};
 use mareedb_ipc::wire::{GroupId, NodeId};
 use std::time::Duration;
 use tokio::time::Instant;
 
 /// Time that this node's view has to show a change that was made.
 const SHOWN_LIMIT: Duration = Duration::from_secs(1);
-
-/// How many of a group's voters are `able`, and how many make its quorum.
-pub(crate) fn able_voters(view: &ClusterView, group: &GroupView, able: impl Fn(&MemberView) -> bool) -> (usize, usize) {
-    let voters = || group.replicas.iter().filter(|(.., votes)| *votes);
-    let quorum = view.bft.as_ref().map_or(voters().count() / 2 + 1, |bft| bft.quorum);
-    (voters().filter(|(_, node, _)| view.member(*node).is_some_and(&able)).count(), quorum)
-}
 
 fn status(view: &ClusterView, group: &GroupView) -> v1::PartitionStatus {
     let name = |node: &NodeId| node_name(view, *node);
@@ -70,30 +64,30 @@ pub(crate) fn list(router: &Router) -> Result<v1::PartitionList, ApiError> {
 
 /// Has the coordinator carry out an action, and waits a moment until this node's view shows it.
 async fn change(
-    router: &Router,
+    cluster: &ClusterAdmin,
     who: &Who,
     action: PartitionAction,
     timeout_ms: u64,
     is_shown: impl Fn(&v1::PartitionStatus) -> bool,
 ) -> Result<v1::PartitionList, ApiError> {
-    let deadline = router.deadline(timeout_ms)?;
-    if !router.is_bft() {
+    let deadline = cluster.router.deadline(timeout_ms)?;
+    if !cluster.router.is_bft() {
         // A leader of an earlier level would not know the request.
-        router.await_level(PARTITION_LEVEL, deadline).await?;
+        cluster.router.await_level(PARTITION_LEVEL, deadline).await?;
     }
-    router.change_members(who, MembersAction::Partition(action), deadline).await?;
+    cluster.change_members(who, MembersAction::Partition(action), deadline).await?;
     let until = deadline.min(Instant::now() + SHOWN_LIMIT);
     loop {
-        let list = list(router)?;
+        let list = list(&cluster.router)?;
         if list.partitions.iter().any(&is_shown) || Instant::now() >= until {
             return Ok(list);
         }
-        router.wait_to_retry(SHOWN_LIMIT, until).await;
+        cluster.router.wait_to_retry(SHOWN_LIMIT, until).await;
     }
 }
 
 pub(crate) async fn split(
-    router: &Router,
+    cluster: &ClusterAdmin,
     who: &Who,
     request: v1::SplitRequest,
 ) -> Result<v1::PartitionList, ApiError> {
@@ -102,11 +96,11 @@ pub(crate) async fn split(
         let why = format!("key has {} bytes: a partition begins at a key of 1 to {BORDER_BYTES_MAX}", at.len());
         return Err(ApiError::bad_request(why).with_remedy("The key need not exist: take its beginning."));
     }
-    change(router, who, PartitionAction::Split { at: at.clone() }, request.timeout_ms, |it| it.start == at).await
+    change(cluster, who, PartitionAction::Split { at: at.clone() }, request.timeout_ms, |it| it.start == at).await
 }
 
 pub(crate) async fn move_one(
-    router: &Router,
+    cluster: &ClusterAdmin,
     who: &Who,
     request: v1::MoveRequest,
 ) -> Result<v1::PartitionList, ApiError> {
@@ -127,5 +121,5 @@ pub(crate) async fn move_one(
                 || it.preferred_leader.as_ref() == Some(&leader)
                 || (unpin && !it.replicas_pinned && !it.leader_pinned))
     };
-    change(router, who, action, timeout_ms, is_shown).await
+    change(cluster, who, action, timeout_ms, is_shown).await
 }

@@ -1,6 +1,7 @@
 //! What protects this node, as it is shown; and the task that follows what the supervisor posts of certificates and the audit log.
 
-use crate::router::{Fresh, Router};
+use crate::auth::Fresh;
+use crate::router::Router;
 use crate::tls::PlainKind;
 use mareedb_api::v1;
 use mareedb_config::{TlsMode, is_loopback};
@@ -77,7 +78,7 @@ pub(crate) fn start(router: Arc<Router>) -> Result<(), DaemonError> {
         // They were being written. The next start finds them.
         return Err(DaemonError::Failed(ExitCode::Failed, "the supervisor has posted no certificate".into()));
     }
-    crate::auth::follow_users_marker(&router);
+    crate::auth::follow_users_marker(&router.access);
     tokio::spawn(warn_if_open(router.clone()));
     tokio::spawn(async move {
         for looks in 0_u64.. {

@@ -1,15 +1,12 @@
 //! From counters that only grow to samples: what happened between two looks at them.
 
+use crate::daemons::Boards;
 use crate::router::Router;
-use crate::status::Boards;
+use crate::telemetry::metrics::{DISK, STEPS};
 use mareedb_api::{ErrorCode, v1};
 use mareedb_ipc::{BOUNDS_US, Cell, Counted, SAMPLE_BYTES_MAX};
 use prost::Message;
 
-/// Steps of a write with a histogram of their own: admit, forward, order, disk, apply.
-pub(crate) const STEPS: usize = 5;
-/// Index of the disk among them.
-pub(crate) const DISK: usize = 3;
 /// Operations of the metrics that read.
 const READS: [&str; 2] = ["get", "range"];
 /// Operations that write.

@@ -1,7 +1,7 @@
 //! How much of what a node's busiest part can do is used.
 
+use crate::daemons::Boards;
 use crate::router::Router;
-use crate::status::Boards;
 use mareedb_ipc::{Cell, DaemonStatus, LinkUsage, Role};
 
 /// A part that may be the busiest one. The numbers are those of `Sample.load_part`.

@@ -10,11 +10,13 @@ mod counters;
 pub(crate) mod load;
 mod recorder;
 
-pub(crate) use counters::{DISK, FAILURES, STEPS};
-pub(crate) use poll::{ask_others, is_newcomer_closed};
+pub(crate) use counters::FAILURES;
 
+use crate::daemons::Boards;
+use crate::diagnostics::Told;
 use crate::router::Router;
-use crate::status::{self, Boards};
+use crate::status;
+use crate::telemetry::metrics::DISK;
 use counters::quantile_us;
 use mareedb_api::v1;
 use mareedb_ipc::world::wall_ms;
@@ -44,15 +46,6 @@ const RESTARTS_MS: u64 = 600_000;
 const LATELY_MS: u64 = 5_000;
 /// Samples of a series are asked for again after the time that one stands for, and no earlier than this: later a node would look dead.
 const FRESH_MS_MIN: u64 = 3_000;
-
-/// What a node told of itself.
-#[derive(Clone, Debug, Default)]
-pub(crate) struct Told {
-    pub(crate) vitals: v1::VitalsResponse,
-    /// When that arrived, in milliseconds since 1970 by this node's clock.
-    pub(crate) at_ms: u64,
-    pub(crate) round_trip_us: u64,
-}
 
 /// What this node knows of itself and others.
 pub struct Vitals {

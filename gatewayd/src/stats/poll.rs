@@ -1,57 +1,23 @@
 //! Asks the other members for their vitals, over gRPC on the port that peers reach anyway.
 
-use super::{Told, Vitals};
-use crate::limits::decoding::{Counted, Parts};
+use super::Vitals;
 use crate::router::Router;
-use crate::tls::Socket;
-use hyper_util::rt::TokioIo;
+use crate::service::stats_client::{Client, Silence, ask, client};
 use mareedb_api::v1;
-use mareedb_api::values::AuthMode;
-use mareedb_ipc::world::wall_ms;
-use mareedb_ipc::{BOUNDS_US, SAMPLE_BYTES_MAX, Series};
-use prost::Message;
+use mareedb_ipc::Series;
 use std::collections::BTreeMap;
-use std::sync::Arc;
 use std::time::Duration;
-use tokio::net::TcpStream;
-use tokio::time::{Instant, timeout};
-use tonic::client::Grpc;
-use tonic::codegen::http::uri::PathAndQuery;
-use tonic::transport::{Channel, Endpoint};
+use tokio::time::Instant;
 
 /// How often each member is asked while nobody looks at the cluster.
 const INTERVAL: Duration = Duration::from_secs(10);
 /// How often a member is asked that does not know the question, since it runs an older release.
 const INTERVAL_UNKNOWN: Duration = Duration::from_secs(60);
-/// Longest wait for an answer.
-const ANSWER_LIMIT: Duration = Duration::from_millis(900);
-/// The largest answer: all samples of a series, and those of the last hour of many nodes.
-const ANSWER_BYTES_MAX: usize = 16 << 20;
-const _: () = assert!(2_160 * SAMPLE_BYTES_MAX * 4 < ANSWER_BYTES_MAX);
-
-/// BFT-14: in BFT mode nobody is asked for what it remembers of others, and an answer has so many bytes and parts at most.
-const BFT_ANSWER_BYTES_MAX: usize = 3 << 20;
-const BFT_PARTS_MAX: usize = 100_000;
-/// Deeper than any message of an answer.
-const DEPTH: u32 = 6;
-const _: () = assert!(2_160 * SAMPLE_BYTES_MAX + REST_BYTES_MAX < BFT_ANSWER_BYTES_MAX);
-
-/// The longest part of a slow request: its key has 400 bytes at most, and each step some thirty.
-const SLOW_PART_BYTES_MAX: usize = 2 << 10;
-const SLOW_STEPS_MAX: usize = 64;
-/// The rest of an answer has daemons, rings and replicas.
-const REST_BYTES_MAX: usize = 256 << 10;
 
 /// Connections to the other members, and when each is asked next.
 #[derive(Default)]
 pub(super) struct Asker {
     members: BTreeMap<String, Asked>,
-}
-
-#[derive(Clone)]
-struct Client {
-    grpc: Grpc<Channel>,
-    parts: Parts,
 }
 
 struct Asked {
@@ -147,124 +113,4 @@ impl Asker {
             self.members.insert(member.name.clone(), asked);
         }
     }
-}
-
-/// Asks a node that is no member yet whether it is closed; `None`: it does not say.
-pub(crate) async fn is_newcomer_closed(router: &Router, addr: &str) -> Option<bool> {
-    let request = v1::VitalsRequest { slow_since_unix_ms: u64::MAX, ..v1::VitalsRequest::default() };
-    match ask(&mut client(router, addr, None, false)?, request).await {
-        Ok(told) => Some(told.vitals.status?.security?.auth_mode == AuthMode::Closed.as_str()),
-        // To that node this one is a stranger.
-        Err(Silence::Denied) => Some(true),
-        Err(_) => None,
-    }
-}
-
-/// A client of a node. It connects when it is used, with this node's certificate unless `is_plain`. Without a name any node of the cluster will do.
-fn client(router: &Router, addr: &str, name: Option<&str>, is_plain: bool) -> Option<Client> {
-    let (peers, node) = (router.shared_peers(), Arc::new((addr.to_owned(), name.map(str::to_owned))));
-    let endpoint = Endpoint::from_shared(format!("http://{addr}")).ok()?;
-    let connect = tower::service_fn(move |_| {
-        let (peers, node) = (peers.clone(), node.clone());
-        async move {
-            let (addr, name) = &*node;
-            let stream = TcpStream::connect(addr).await?;
-            stream.set_nodelay(true)?;
-            if is_plain {
-                return Ok(TokioIo::new(Box::new(stream) as Socket));
-            }
-            let (stream, certificate) = peers.tls.connect(stream).await?;
-            name.as_ref()
-                .and_then(|name| peers.tls.why_not_of(&certificate, name))
-                .map_or(Ok(TokioIo::new(stream)), |why| Err(std::io::Error::other(why)))
-        }
-    });
-    let channel = endpoint.connect_timeout(ANSWER_LIMIT).connect_with_connector_lazy(connect);
-    let (bytes_max, parts_max) =
-        if router.is_bft() { (BFT_ANSWER_BYTES_MAX, BFT_PARTS_MAX) } else { (ANSWER_BYTES_MAX, usize::MAX) };
-    Some(Client {
-        grpc: Grpc::new(channel).max_decoding_message_size(bytes_max),
-        parts: Parts { max: parts_max, depth: DEPTH },
-    })
-}
-
-/// Asks all other members now. Returns their names, each with its answer if it gave one.
-pub(crate) async fn ask_others(
-    router: &Router,
-    request: v1::VitalsRequest,
-) -> Vec<(String, Option<v1::VitalsResponse>)> {
-    let Some(view) = router.view() else {
-        return Vec::new();
-    };
-    let others = view.members.iter().filter(|member| Some(member.id) != view.me.id);
-    let answers = others.map(|member| {
-        let client = client(router, &member.addr, Some(&member.name), router.peers().is_plain(&member.addr))
-            .filter(|_| member.online);
-        let (name, request) = (member.name.clone(), request.clone());
-        async move {
-            let told = match client {
-                Some(mut client) => ask(&mut client, request).await.ok(),
-                None => None,
-            };
-            (name, told.map(|told| told.vitals))
-        }
-    });
-    futures::future::join_all(answers.collect::<Vec<_>>()).await
-}
-
-/// Why a member has told nothing.
-enum Silence {
-    /// It does not know the question.
-    Unknown,
-    /// It needs credentials.
-    Denied,
-    NoAnswer,
-}
-
-async fn ask(client: &mut Client, request: v1::VitalsRequest) -> Result<Told, Silence> {
-    let began = Instant::now();
-    let takes_others = request.others;
-    let read = async {
-        client.grpc.ready().await.map_err(|error| tonic::Status::unavailable(error.to_string()))?;
-        let path = PathAndQuery::from_static("/mareedb.v1.Vitals/Read");
-        let mut answer: v1::VitalsResponse =
-            client.grpc.unary(tonic::Request::new(request), path, Counted::new(client.parts)).await?.into_inner();
-        answer.others.retain(|_| takes_others);
-        Ok::<_, tonic::Status>(answer)
-    };
-    match timeout(ANSWER_LIMIT, read).await {
-        Ok(Ok(answer)) => Ok(Told {
-            vitals: bounded(answer).ok_or(Silence::NoAnswer)?,
-            at_ms: wall_ms(),
-            round_trip_us: u64::try_from(began.elapsed().as_micros()).unwrap_or(u64::MAX),
-        }),
-        Ok(Err(status)) if status.code() == tonic::Code::Unimplemented => Err(Silence::Unknown),
-        Ok(Err(status)) if matches!(status.code(), tonic::Code::Unauthenticated | tonic::Code::PermissionDenied) => {
-            Err(Silence::Denied)
-        }
-        _ => Err(Silence::NoAnswer),
-    }
-}
-
-/// Leaves out what no node tells: what is kept, and what is made of it, must not take more memory than that. `None`: nothing is left.
-fn bounded(mut vitals: v1::VitalsResponse) -> Option<v1::VitalsResponse> {
-    let (mut samples, mut slow, mut others) =
-        (std::mem::take(&mut vitals.samples), std::mem::take(&mut vitals.slow), std::mem::take(&mut vitals.others));
-    if vitals.encoded_len() > REST_BYTES_MAX {
-        return None;
-    }
-    samples.retain(is_sound);
-    slow.retain(|part| part.encoded_len() <= SLOW_PART_BYTES_MAX && part.steps.len() <= SLOW_STEPS_MAX);
-    for node in &mut others {
-        node.samples.retain(is_sound);
-    }
-    Some(v1::VitalsResponse { samples, slow, others, ..vitals })
-}
-
-/// Whether a node can have kept such a sample.
-fn is_sound(sample: &v1::Sample) -> bool {
-    let first = usize::try_from(sample.first_bucket).unwrap_or(usize::MAX);
-    let end = first.saturating_add(sample.write_counts.len());
-    // The last bucket has no bound.
-    end <= BOUNDS_US.len() + 1 && sample.encoded_len() <= SAMPLE_BYTES_MAX
 }

@@ -1,9 +1,10 @@
 //! What this node did: a sample each second, each ten seconds and each five minutes, in memory that outlives gatewayd.
 
-use super::counters::{Counters, STEPS, encode};
+use super::counters::{Counters, encode};
 use super::load::{Processors, busiest};
+use crate::daemons::Boards;
 use crate::router::Router;
-use crate::status::Boards;
+use crate::telemetry::metrics::STEPS;
 use mareedb_api::v1;
 use mareedb_ipc::wire::FIRST_DATA_GROUP;
 use mareedb_ipc::{Cell, DaemonStatus, Gauge, Role, SampleStore, Series};

@@ -2,6 +2,7 @@
 
 pub mod elections;
 
+use crate::daemons::Boards;
 use crate::diagnostics::{Explain, Judgement, finding, level, member_status, votes};
 use crate::router::Router;
 use crate::text::sentence;
@@ -11,17 +12,7 @@ use mareedb_config::StorageIo;
 use mareedb_ipc::wire::view::{ClusterView, GroupView, MemberView};
 use mareedb_ipc::wire::{META_GROUP, NodeId};
 use mareedb_ipc::world::wall_ms;
-use mareedb_ipc::{
-    BoardReader, Cell, DaemonState as State, DaemonStatus, Gauge, GroupDigest, LinkUsage, NodeStatus, Role,
-};
-
-/// The status boards of other processes.
-pub struct Boards {
-    /// The supervisor's: node, daemons, rings.
-    pub supervisor: BoardReader,
-    /// storaged's: disk, log, digests.
-    pub storage: BoardReader,
-}
+use mareedb_ipc::{Cell, DaemonState as State, DaemonStatus, Gauge, GroupDigest, LinkUsage, NodeStatus, Role};
 
 /// The answer to `GET /v1/cluster` before consensusd has reported anything.
 pub(crate) fn before_view(router: &Router) -> v1::ClusterStatusResponse {

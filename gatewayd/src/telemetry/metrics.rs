@@ -9,6 +9,11 @@ use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
+/// Steps of a write with a histogram of their own: admit, forward, order, disk, apply.
+pub(crate) const STEPS: usize = 5;
+/// Index of the disk among them.
+pub(crate) const DISK: usize = 3;
+
 /// A part of a request's path, whose duration has a histogram of its own.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Hop {

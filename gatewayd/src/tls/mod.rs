@@ -5,6 +5,7 @@ mod plaintext;
 pub(crate) use plaintext::{Plain, PlainConnection, PlainKind};
 
 use crate::limits::rate::{RateLimit, network};
+use mareedb_api::ApiError;
 use mareedb_config::{Config, TlsMode};
 use mareedb_ipc::posted::Certificates;
 use mareedb_tls::rustls::pki_types::ServerName;
@@ -216,4 +217,9 @@ impl Tls {
         let certificate = shown.and_then(Certificate::read).ok_or(io::ErrorKind::InvalidData)?;
         Ok((Box::new(stream), certificate))
     }
+}
+
+pub(crate) fn needs_tls() -> ApiError {
+    ApiError::bad_request("this node takes only TLS: use https:// on the same port; nothing was done")
+        .with_remedy("maree-db-cli and curl need the CA: --ca ca.pem, --cacert ca.pem.")
 }

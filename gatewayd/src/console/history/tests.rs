@@ -1,5 +1,5 @@
 use super::*;
-use crate::stats::DISK;
+use crate::telemetry::metrics::DISK;
 
 const NOW: u64 = 1_700_000_000_000;
 

@@ -3,7 +3,7 @@
 use super::headers::{Head, Method};
 use crate::auth::Who;
 use crate::grpc;
-use crate::router::Router;
+use crate::service::kv::KvService;
 use bytes::{Buf, Bytes, BytesMut};
 use mareedb_api::{ApiError, v1};
 use prost::Message;
@@ -55,10 +55,10 @@ impl Method {
 }
 
 /// Carries out a call whose whole body this is, and counts it.
-pub async fn carry_out(router: Arc<Router>, who: Who, head: Head, mut body: Bytes) -> Result<Answer, ApiError> {
+pub async fn carry_out(kv: Arc<KvService>, who: Who, head: Head, mut body: Bytes) -> Result<Answer, ApiError> {
     let next_message = |body: &mut Bytes| {
-        take_message(body, router.body_bytes_max()).map_err(|error| match error {
-            Unreadable::TooLarge => router.too_large("message"),
+        take_message(body, kv.router.body_bytes_max()).map_err(|error| match error {
+            Unreadable::TooLarge => kv.router.too_large("message"),
             Unreadable::Broken(error) => error,
         })
     };
@@ -71,8 +71,8 @@ pub async fn carry_out(router: Arc<Router>, who: Who, head: Head, mut body: Byte
             while !body.is_empty() {
                 let _: $request = crate::limits::decoding::OF_REQUEST.decode(next_message(&mut body)?)?;
             }
-            grpc::fill_timeout(&router, head.timeout_ms, &mut request.timeout_ms);
-            let answer = router.metrics.measure(what, router.$call(&who, request), code).await;
+            grpc::fill_timeout(&kv.router, head.timeout_ms, &mut request.timeout_ms);
+            let answer = kv.router.metrics.measure(what, kv.$call(&who, request), code).await;
             answer.map($answer)
         }};
     }

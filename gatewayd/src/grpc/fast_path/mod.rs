@@ -17,7 +17,7 @@ mod tests;
 use crate::auth::{Client, Who};
 use crate::limits::byte_budget::{self, RequestCapacity};
 use crate::limits::responses::{self, AnswerCapacity, AnswerKind, ClientAnswers, OpenRequest};
-use crate::router::Router;
+use crate::service::kv::KvService;
 use crate::tls::Socket;
 use bytes::{Buf, Bytes, BytesMut};
 use calls::{Answer, carry_out};
@@ -68,7 +68,7 @@ type Outcome = (u32, Result<Result<Answer, ApiError>, Aborted>);
 
 /// A client's socket.
 pub struct ClientSocket {
-    router: Arc<Router>,
+    kv: Arc<KvService>,
     client: Arc<Client>,
     socket: Socket,
     /// hyper is at the other end; `None`: it has closed the connection.
@@ -99,15 +99,15 @@ pub struct ClientSocket {
 impl ClientSocket {
     /// Serves `socket`, whose preface was read, and leaves to hyper, at the other end of the pipe, what is not served here.
     pub fn new(
-        router: Arc<Router>,
+        kv: Arc<KvService>,
         client: Arc<Client>,
         socket: Socket,
         hyper: DuplexStream,
         answers: ClientAnswers,
     ) -> ClientSocket {
-        let limit = Duration::from_millis(router.config.limits.timeout_ms_max);
+        let limit = Duration::from_millis(kv.router.config.limits.timeout_ms_max);
         ClientSocket {
-            router,
+            kv,
             client,
             socket,
             hyper: Some(hyper),
@@ -324,14 +324,14 @@ impl ClientSocket {
 
     /// A call begins: it is refused before its message is read if there is no place for it.
     fn begin(&mut self, stream: u32, head: Head) {
-        self.client.count_if_plain(&self.router.peers().tls.plain);
-        if self.router.admission.is_full() {
-            let overloaded = OVERLOADED.get_or_init(|| error_headers(&self.router.overloaded()).freeze());
+        self.client.count_if_plain(&self.kv.router.peers().tls.plain);
+        if self.kv.router.admission.is_full() {
+            let overloaded = OVERLOADED.get_or_init(|| error_headers(&self.kv.router.overloaded()).freeze());
             let (what, code) = (head.method.operation(), ErrorCode::Overloaded.as_str());
-            self.router.metrics.count_request(what, code, Duration::ZERO);
+            self.kv.router.metrics.count_request(what, code, Duration::ZERO);
             return self.connection.fail(stream, overloaded);
         }
-        let refused = if head.method == Method::Txn && self.router.answer_bytes_are_full() {
+        let refused = if head.method == Method::Txn && self.kv.router.answer_bytes_are_full() {
             Some(responses::no_capacity())
         } else {
             None
@@ -339,7 +339,7 @@ impl ClientSocket {
         let capacity = match refused {
             Some(error) => Err(error),
             None => {
-                let capacity = self.router.request_bytes.take_request();
+                let capacity = self.kv.router.request_bytes.take_request();
                 capacity.ok_or_else(byte_budget::no_capacity)
             }
         };
@@ -361,7 +361,7 @@ impl ClientSocket {
     /// Answers a call that was not carried out, and counts it.
     fn refuse(&mut self, stream: u32, head: &Head, error: &ApiError) {
         let (what, code) = (head.method.operation(), error.code.as_str());
-        self.router.metrics.count_request(what, code, Duration::ZERO);
+        self.kv.router.metrics.count_request(what, code, Duration::ZERO);
         self.connection.fail(stream, &error_headers(error));
     }
 
@@ -369,11 +369,11 @@ impl ClientSocket {
         let Some(incoming) = self.incoming.get_mut(&stream) else {
             return;
         };
-        let max = calls::PREFIX_BYTES + self.router.body_bytes_max();
+        let max = calls::PREFIX_BYTES + self.kv.router.body_bytes_max();
         let error = if !incoming.capacity.grow(bytes.len()) {
             Some(byte_budget::no_capacity())
         } else if incoming.body.len() + bytes.len() > max {
-            Some(self.router.too_large("message"))
+            Some(self.kv.router.too_large("message"))
         } else {
             None
         };
@@ -397,11 +397,11 @@ impl ClientSocket {
         };
         let Incoming { mut head, capacity, body, _open, .. } = incoming;
         let who = Who::new(self.client.clone(), head.token.take());
-        let (router, body) = (self.router.clone(), body.freeze());
+        let (kv, body) = (self.kv.clone(), body.freeze());
         let (abort, registration) = AbortHandle::new_pair();
         self.aborts.insert(stream, abort);
         self.running.push(Box::pin(async move {
-            let outcome = Abortable::new(carry_out(router, who, head, body), registration).await;
+            let outcome = Abortable::new(carry_out(kv, who, head, body), registration).await;
             drop((capacity, _open));
             (stream, outcome)
         }));
@@ -418,7 +418,7 @@ impl ClientSocket {
             Answer::Put(_) | Answer::Delete(_) | Answer::Txn(_) => AnswerKind::Written,
         };
         let len = answer.len();
-        let Some(capacity) = self.answers.take(kind, &self.router.answer_bytes, len) else {
+        let Some(capacity) = self.answers.take(kind, &self.kv.router.answer_bytes, len) else {
             let error = responses::no_capacity();
             return self.connection.fail(stream, &error_headers(&error));
         };

@@ -35,7 +35,7 @@ fn cancelled(calls: usize, has_answers: bool) -> BytesMut {
 }
 
 /// How a connection ends on which a client sends `bytes` and then closes its side.
-async fn serve(router: Arc<Router>, bytes: BytesMut) -> io::Result<()> {
+async fn serve(kv: Arc<KvService>, bytes: BytesMut) -> io::Result<()> {
     let listener = TcpListener::bind("127.0.0.1:0").await?;
     let client = TcpStream::connect(listener.local_addr()?).await?;
     let (mut answered, mut asked) = client.into_split();
@@ -43,7 +43,7 @@ async fn serve(router: Arc<Router>, bytes: BytesMut) -> io::Result<()> {
     let (near, _hyper) = duplex(64 << 10);
     let limit = Duration::from_secs(10);
     let answers = Watchdog::new(limit).answers();
-    let served = ClientSocket::new(router, local(), Box::new(socket), near, answers).run();
+    let served = ClientSocket::new(kv, local(), Box::new(socket), near, answers).run();
     let sent = async {
         // It fails if the connection is closed before.
         let _ = asked.write_all(&bytes).await;
@@ -58,15 +58,15 @@ async fn only_a_client_that_does_nothing_but_cancel_is_cut_off() {
     let node = TestNode::new(Config::default());
     // Of calls that are read at once, only as many count as a connection may have open.
     let calls = 5 * CANCELLED_AT_ONCE_MAX;
-    let error = serve(node.router.clone(), cancelled(calls, false)).await;
+    let error = serve(node.services.kv.clone(), cancelled(calls, false)).await;
     let error = error.unwrap_err().to_string();
     assert!(error.contains("begins calls and cancels them"), "{error}");
-    let answered = serve(node.router.clone(), cancelled(calls, true)).await;
+    let answered = serve(node.services.kv.clone(), cancelled(calls, true)).await;
     answered.unwrap();
 }
 
 /// A served socket, its client, with buffers of this size between them, and hyper's end of the pipe.
-async fn connect(router: Arc<Router>, buffer: u32) -> (ClientSocket, TcpStream, DuplexStream) {
+async fn connect(kv: Arc<KvService>, buffer: u32) -> (ClientSocket, TcpStream, DuplexStream) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let client = TcpSocket::new_v4().unwrap();
     client.set_recv_buffer_size(buffer).unwrap();
@@ -75,14 +75,14 @@ async fn connect(router: Arc<Router>, buffer: u32) -> (ClientSocket, TcpStream, 
     SockRef::from(&socket).set_send_buffer_size(buffer as usize).unwrap();
     let (near, hyper) = duplex(64 << 10);
     let answers = Watchdog::new(Duration::from_secs(60)).answers();
-    (ClientSocket::new(router, local(), Box::new(socket), near, answers), client, hyper)
+    (ClientSocket::new(kv, local(), Box::new(socket), near, answers), client, hyper)
 }
 
 /// The byte budget counts no more than its bytes.
 #[tokio::test]
 async fn a_message_whose_end_is_missing_does_not_keep_the_buffer_that_it_came_in() {
     let node = TestNode::new(Config::default());
-    let (mut socket, _client, _hyper) = connect(node.router.clone(), 64 << 10).await;
+    let (mut socket, _client, _hyper) = connect(node.services.kv.clone(), 64 << 10).await;
     let received = &mut socket.connection.from_client;
     received.reserve(READ_BYTES_MAX);
     let begin = cancelled(1, false);
@@ -104,7 +104,7 @@ fn hypers_data() -> BytesMut {
 #[tokio::test]
 async fn a_connection_is_closed_when_hyper_ends_in_the_middle_of_a_frame() {
     let node = TestNode::new(Config::default());
-    let (socket, _client, mut hyper) = connect(node.router.clone(), 64 << 10).await;
+    let (socket, _client, mut hyper) = connect(node.services.kv.clone(), 64 << 10).await;
     hyper.write_all(&hypers_data()[..100]).await.unwrap();
     drop(hyper);
     let served = timeout(Duration::from_secs(10), socket.run()).await;
@@ -117,7 +117,7 @@ async fn a_client_that_opens_no_window_for_hypers_data_is_cut_off() {
     let mut config = Config::default();
     config.limits.timeout_ms_max = 100;
     let node = TestNode::new(config);
-    let (socket, mut client, mut hyper) = connect(node.router.clone(), 64 << 10).await;
+    let (socket, mut client, mut hyper) = connect(node.services.kv.clone(), 64 << 10).await;
     let hypers = async {
         for _ in 0..5 {
             hyper.write_all(&hypers_data()).await.unwrap();
@@ -142,7 +142,7 @@ async fn a_client_that_opens_no_window_for_hypers_data_is_cut_off() {
 #[tokio::test]
 async fn a_large_answer_has_its_turn_beside_a_long_stream_of_hypers() {
     let node = TestNode::new(Config::default());
-    let (mut socket, mut client, mut hyper) = connect(node.router.clone(), 4 << 10).await;
+    let (mut socket, mut client, mut hyper) = connect(node.services.kv.clone(), 4 << 10).await;
 
     let mut block = BytesMut::from(&b"\x83\x86"[..]);
     headers::put_field(&mut block, b":path", b"/mareedb.v1.Kv/Get");

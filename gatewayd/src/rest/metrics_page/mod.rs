@@ -7,9 +7,11 @@ mod security;
 mod tests;
 mod text;
 
+use crate::daemons::Boards;
 use crate::router::Router;
 use crate::service::tamperlock;
-use crate::status::{self, Boards};
+use crate::service::watch::WatchService;
+use crate::status;
 use crate::telemetry::metrics::Metrics;
 use mareedb_api::v1;
 use mareedb_api::values::{DaemonState, MemberRole};
@@ -21,14 +23,14 @@ use std::collections::BTreeMap;
 use text::Text;
 
 /// The page: own counters, the boards of other processes, and the view.
-pub(super) fn text(router: &Router, boards: &Boards) -> String {
+pub(super) fn text(router: &Router, watches: &WatchService, boards: &Boards) -> String {
     let mut out = Text::default();
     node_info(&mut out, boards);
     requests(&mut out, &router.metrics);
     let name = "mareedb_answers_refused_total";
     out.family(name, "counter", "Answers that found no room.");
     out.sample(name, &[], router.answer_bytes.refusals() as f64);
-    out.gauge("mareedb_watches", "Open watches, waits for locks included.", router.feeds.watches());
+    out.gauge("mareedb_watches", "Open watches, waits for locks included.", watches.count());
     out.gauge("mareedb_peers_connected", "Peers with a live stream.", router.peers().connected() as u64);
     let view = router.view();
     let view = view.as_deref();
@@ -46,7 +48,7 @@ pub(super) fn text(router: &Router, boards: &Boards) -> String {
     if let Some(view) = view
         && let Some(bft) = &view.bft
     {
-        bft::votes(&mut out, bft, |node| crate::service::tamperlock::node_name(view, node));
+        bft::votes(&mut out, bft, |node| crate::view::node_name(view, node));
     }
     if let Ok(node) = status::node(router, boards) {
         daemons(&mut out, &node);

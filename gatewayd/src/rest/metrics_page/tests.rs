@@ -2,6 +2,7 @@ use super::*;
 use crate::daemons::Calls;
 use crate::peer::Peers;
 use crate::router::session::Sessions;
+use crate::service::Services;
 use mareedb_config::Config;
 use mareedb_ipc::testing::NodeInProcess;
 use mareedb_ipc::wire::lasting::hello::NodeIdentity;
@@ -180,7 +181,7 @@ fn page_of_a_new_node() -> String {
     let router = Router::new(calls, peers, Sessions::new(), Config::default());
     router.answer_bytes.count_refusal();
     let boards = Boards { supervisor: own.peer_board(Role::Supervisor), storage: own.peer_board(Role::Storage) };
-    text(&router, &boards)
+    text(&router, &Services::new(&router).watches, &boards)
 }
 
 #[test]

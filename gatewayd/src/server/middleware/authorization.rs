@@ -3,8 +3,8 @@
 use super::route_rules::Rule;
 use super::slow_body::CheckedAtEnd;
 use crate::auth::audit::{Entry, Event, Subject};
-use crate::auth::{Client, Credential, Need, Who};
-use crate::router::{Fresh, Router};
+use crate::auth::{Client, Credential, Fresh, Need, Who};
+use crate::router::Router;
 use crate::server::Port;
 use axum::body::Body;
 use http::{Request, Response};

@@ -20,6 +20,7 @@ use crate::limits::pauses::{self, ConnectedAt};
 use crate::limits::responses::{self, AnswerBody, AnswerKind, OpenRequest};
 use crate::rest;
 use crate::router::Router;
+use crate::tls::needs_tls;
 use authorization::Entrance;
 use axum::body::Body;
 use bytes::Bytes;
@@ -387,11 +388,6 @@ impl From<Port> for Api {
             Port::Grpc => Api::Grpc,
         }
     }
-}
-
-pub(crate) fn needs_tls() -> ApiError {
-    ApiError::bad_request("this node takes only TLS: use https:// on the same port; nothing was done")
-        .with_remedy("maree-db-cli and curl need the CA: --ca ca.pem, --cacert ca.pem.")
 }
 
 /// The operation as which a request is counted; `None`: it takes no slot.

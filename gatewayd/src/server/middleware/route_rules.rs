@@ -1,8 +1,7 @@
 //! What each route and each call needs. SEC-3: once credentials count, nothing is served that is not listed here.
 
-use crate::auth::Need;
+use crate::auth::{Fresh, Need};
 use crate::rest;
-use crate::router::Fresh;
 use http::Method;
 use mareedb_api::values::Power;
 

@@ -2,10 +2,13 @@
 
 pub mod partitions;
 
-use crate::auth::Who;
+use crate::auth::{Fresh, Who};
 use crate::limits::admission::Kind;
-use crate::router::{Fresh, Router, restoring, unexpected_answer};
+use crate::router::{Router, restoring, unexpected_answer};
+use crate::service::auth::AuthService;
+use crate::service::kv::KvService;
 use crate::service::kv::convert::to_item;
+use crate::service::watch::check_cluster;
 use bytes::Bytes;
 use mareedb_api::v1::backup_record;
 use mareedb_api::v1::backup_record::Record as Message;
@@ -16,8 +19,9 @@ use mareedb_ipc::wire::lasting::inquiry::{Answer, BackupMoment, Question};
 use mareedb_ipc::wire::lasting::restore::{Record, RestoreStep};
 use mareedb_ipc::wire::{RandomId, Revision};
 use mareedb_ipc::world::wall_ms;
+use partitions::RecentBackups;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
@@ -54,14 +58,34 @@ fn to_message(record: Record) -> v1::BackupRecord {
     v1::BackupRecord { record: Some(record), left_ms }
 }
 
-impl Router {
+/// Creates and restores backups.
+pub(crate) struct BackupService {
+    router: Arc<Router>,
+    kv: Arc<KvService>,
+    auth: Arc<AuthService>,
+    /// Whether a restore was under way when this node has last looked.
+    is_restoring: AtomicBool,
+    recent_backups: RecentBackups,
+}
+
+impl BackupService {
+    pub(super) fn new(router: Arc<Router>, kv: Arc<KvService>, auth: Arc<AuthService>) -> Arc<BackupService> {
+        Arc::new(BackupService {
+            router,
+            kv,
+            auth,
+            is_restoring: AtomicBool::default(),
+            recent_backups: RecentBackups::default(),
+        })
+    }
+
     fn to_record(&self, v1::BackupRecord { record, left_ms }: v1::BackupRecord) -> Result<Record, ApiError> {
         Ok(match record {
             Some(Message::Item(item)) => {
                 // The rings of this cluster have to carry it.
-                self.check_key(format_args!("a key of the backup"), &item.key)?;
-                let key = crate::service::kv::display_key(&item.key);
-                self.check_value(format_args!("the value of {key} in the backup"), item.value.len() as u64)?;
+                self.router.check_key(format_args!("a key of the backup"), &item.key)?;
+                let key = crate::text::display_key(&item.key);
+                self.router.check_value(format_args!("the value of {key} in the backup"), item.value.len() as u64)?;
                 let on_expiry = item.on_expiry.map(|v1::OnExpiry { key, value }| OnExpiry { key, value });
                 let expiry = Expiry { lease: item.lease, due_ms: left_ms, unix_ms: 0, on_expiry };
                 Record::Item(Item {
@@ -95,39 +119,43 @@ impl Router {
         who: &Who,
         request: v1::BeginBackupRequest,
     ) -> Result<v1::BackupMoment, ApiError> {
-        let deadline = self.deadline(request.timeout_ms)?;
+        let deadline = self.router.deadline(request.timeout_ms)?;
         let (moment, parts) = loop {
-            if self.view().is_some_and(|view| view.partitions().iter().any(|group| group.partition.is_some())) {
+            if self.router.view().is_some_and(|view| view.partitions().iter().any(|group| group.partition.is_some())) {
                 break self.pin_parts(deadline).await?;
             }
-            match self.inquire_in(&self.part_of(b""), Question::BeginBackup, Fresh::Linearizable, deadline).await {
+            match self
+                .router
+                .inquire_in(&self.router.part_of(b""), Question::BeginBackup, Fresh::Linearizable, deadline)
+                .await
+            {
                 Ok(Answer::BeginBackup(moment)) => break (moment, Bytes::new()),
                 Ok(_) => return Err(unexpected_answer()),
                 Err(error) if crate::router::is_outdated(&error) && Instant::now() < deadline => {
-                    self.wait_to_retry(LOOK_INTERVAL, deadline).await
+                    self.router.wait_to_retry(LOOK_INTERVAL, deadline).await
                 }
                 Err(error) => return Err(error),
             }
         };
         Ok(v1::BackupMoment {
             parts,
-            cluster_id: self.cluster_id(),
+            cluster_id: self.router.cluster_id(),
             revision: moment.revision.0,
             taken_unix_ms: wall_ms(),
             data_bytes: moment.data_bytes,
-            node: self.view().map(|view| view.me.name.clone()).unwrap_or_default(),
+            node: self.router.view().map(|view| view.me.name.clone()).unwrap_or_default(),
             id: to_bytes(moment.pin.0),
             clock_ms: moment.clock_ms,
-            policy: self.policy_to_back_up(who, deadline).await?,
+            policy: self.auth.policy_to_back_up(who, deadline).await?,
         })
     }
 
     /// Reads the next page of a backup.
     pub(crate) async fn read_backup(&self, request: v1::ReadBackupRequest) -> Result<v1::BackupPage, ApiError> {
-        let (given, deadline) = (request.moment.unwrap_or_default(), self.deadline(request.timeout_ms)?);
+        let (given, deadline) = (request.moment.unwrap_or_default(), self.router.deadline(request.timeout_ms)?);
         let pin = RandomId(from_bytes(&given.id, "the backup's id")?);
-        self.check_cluster(&given.cluster_id)?;
-        let _slot = self.admit(Kind::Other)?;
+        check_cluster(&self.router, &given.cluster_id)?;
+        let _slot = self.router.admit(Kind::Other)?;
         let parts = if given.parts.is_empty() { self.recent_backups.parts_of(pin) } else { Some(given.parts) };
         if let Some(parts) = parts {
             let (records, next) = self.read_parts(&parts, &request.cursor, deadline).await?;
@@ -139,7 +167,7 @@ impl Router {
             clock_ms: given.clock_ms,
             data_bytes: given.data_bytes,
         };
-        match self.inquire(Question::Backup { moment, cursor: request.cursor }, Fresh::Local, deadline).await? {
+        match self.router.inquire(Question::Backup { moment, cursor: request.cursor }, Fresh::Local, deadline).await? {
             Answer::Backup(records, next) => {
                 Ok(v1::BackupPage { records: records.into_iter().map(to_message).collect(), next })
             }
@@ -153,15 +181,15 @@ impl Router {
         who: &Who,
         request: v1::RestoreRequest,
     ) -> Result<v1::RestoreResponse, ApiError> {
-        let (moment, deadline) = (request.moment.unwrap_or_default(), self.deadline(request.timeout_ms)?);
+        let (moment, deadline) = (request.moment.unwrap_or_default(), self.router.deadline(request.timeout_ms)?);
         if request.first == mareedb_api::RESTORE_CHECK {
             return self.check_restore(who, moment, request.records, deadline).await;
         }
         if request.first == 0 {
             // A session that is opened before the level is logged counts as a write.
-            self.status_at_watch_level(Fresh::Linearizable, deadline).await?;
+            self.router.status_at_watch_level(Fresh::Linearizable, deadline).await?;
         }
-        let policy = self.policy_to_restore(who, moment.policy.clone(), deadline).await?;
+        let policy = self.auth.policy_to_restore(who, moment.policy.clone(), deadline).await?;
         let since_ms = wall_ms().saturating_sub(moment.taken_unix_ms);
         let records = request.records.into_iter().map(|record| self.to_record(record));
         let step = RestoreStep {
@@ -178,7 +206,7 @@ impl Router {
             let begun = self.write_restore_step(who, begin, deadline).await?;
             // One that is whole already is not touched.
             if matches!(begun, (_, Some(OpResult::Restore { is_whole: false, .. }))) {
-                self.change_policy(who, policy).await?;
+                self.auth.change_policy(who, policy).await?;
             }
         }
         match self.write_restore_step(who, step, deadline).await? {
@@ -197,7 +225,7 @@ impl Router {
         deadline: Instant,
     ) -> Result<(u64, Option<OpResult>), ApiError> {
         loop {
-            match self.write_one(who, "restore", Op::Restore(Box::new(step.clone())), "", deadline).await {
+            match self.kv.write_one(who, "restore", Op::Restore(Box::new(step.clone())), "", deadline).await {
                 Ok((_, Some(OpResult::End { .. }))) => {}
                 done => return done.map_err(step_error),
             }
@@ -215,18 +243,18 @@ impl Router {
         for record in largest.into_iter().filter(|it| it.record.is_some()) {
             // The put that follows a key's expiry may make its record larger than key and value.
             let bytes = mareedb_ipc::wire::encode(&self.to_record(record)?).len() as u64;
-            if bytes > self.config.limits.request_bytes_max + mareedb_config::MESSAGE_EXTRA_BYTES / 4 {
-                return Err(self.too_large("largest record of the backup"));
+            if bytes > self.router.config.limits.request_bytes_max + mareedb_config::MESSAGE_EXTRA_BYTES / 4 {
+                return Err(self.router.too_large("largest record of the backup"));
             }
         }
-        let quota = self.config.storage.quota_bytes;
+        let quota = self.router.config.storage.quota_bytes;
         if quota > 0 && moment.data_bytes > quota {
             let why =
                 format!("the backup has {} bytes of keys and values, and the quota is {quota}", moment.data_bytes);
             return Err(step_error(ApiError::new(ErrorCode::QuotaExceeded, why)));
         }
-        let keeps_own_users = self.policy_to_restore(who, moment.policy.clone(), deadline).await?.is_none()
-            && self.lacks_users_of(moment.policy, deadline).await?;
+        let keeps_own_users = self.auth.policy_to_restore(who, moment.policy.clone(), deadline).await?.is_none()
+            && self.auth.lacks_users_of(moment.policy, deadline).await?;
         Ok(v1::RestoreResponse { keeps_own_users, ..v1::RestoreResponse::default() })
     }
 
@@ -236,18 +264,18 @@ impl Router {
         who: &Who,
         request: v1::AbandonRestoreRequest,
     ) -> Result<v1::AbandonRestoreResponse, ApiError> {
-        let deadline = self.deadline(request.timeout_ms)?;
-        let records = match self.write_one(who, "restore", Op::AbandonRestore, "", deadline).await? {
+        let deadline = self.router.deadline(request.timeout_ms)?;
+        let records = match self.kv.write_one(who, "restore", Op::AbandonRestore, "", deadline).await? {
             (_, Some(OpResult::Restore { records, .. })) => Some(records),
             _ => None,
         };
         Ok(v1::AbandonRestoreResponse { records })
     }
 
-    /// Keeps [`Router::is_restoring`] up to date, for ever.
+    /// Keeps [`Self::is_restoring`] up to date, for ever.
     pub(crate) async fn notice_restores(self: Arc<Self>) {
         loop {
-            let status = self.replica_status(Fresh::Local, Instant::now() + LOOK_INTERVAL);
+            let status = self.router.replica_status(Fresh::Local, Instant::now() + LOOK_INTERVAL);
             let is_restoring = status.await.map(|status| status.is_restoring).ok();
             if let Some(now) = is_restoring
                 && self.is_restoring.swap(now, Ordering::Relaxed) != now
@@ -260,6 +288,11 @@ impl Router {
             // Its end is to show at once.
             sleep(LOOK_INTERVAL / if is_restoring == Some(true) { 20 } else { 1 }).await;
         }
+    }
+
+    /// Whether a restore was in progress at the last check.
+    pub(crate) fn is_restoring(&self) -> bool {
+        self.is_restoring.load(Ordering::Relaxed)
     }
 }
 

@@ -1,6 +1,8 @@
 //! A backup of partitions: each is pinned on a node that has it, and read as of one revision. Leases and idempotency keys of all come first, then the keys.
 
-use crate::router::{Fresh, Part, Router, inquiry_error, outdated, unexpected_answer};
+use super::BackupService;
+use crate::auth::Fresh;
+use crate::router::{Part, inquiry_error, outdated, unexpected_answer};
 use bytes::Bytes;
 use mareedb_api::{ApiError, ErrorCode};
 use mareedb_ipc::wire::lasting::forwarded::ReadError;
@@ -93,17 +95,18 @@ impl Progress {
     }
 }
 
-impl Router {
+impl BackupService {
     /// Pins all partitions. Returns the moment of the whole, and where its parts are.
     pub(super) async fn pin_parts(&self, deadline: Instant) -> Result<(BackupMoment, Bytes), ApiError> {
         let (backup, all) = (RandomId::draw(), [Default::default()]);
-        let revision = self.common_revision(&all, deadline).await?;
+        let revision = self.router.common_revision(&all, deadline).await?;
         let pin = |part: Part| async move {
             // The replica that is asked has the revision then.
-            self.status_of(&part, Fresh::Linearizable, deadline).await?;
-            let (group, epoch, node) = (part.group, part.range.epoch, self.node_for(part.group).ok_or_else(outdated)?);
+            self.router.status_of(&part, Fresh::Linearizable, deadline).await?;
+            let (group, epoch, node) =
+                (part.group, part.range.epoch, self.router.node_for(part.group).ok_or_else(outdated)?);
             let inquiry = Inquiry { group, epoch, min_index: 0, question: Question::PinBackup { backup, revision } };
-            match self.ask_node(node, inquiry, false, deadline.min(Instant::now() + ASK_LIMIT)).await {
+            match self.router.ask_node(node, inquiry, false, deadline.min(Instant::now() + ASK_LIMIT)).await {
                 Ok(Answer::BeginBackup(moment)) => Ok(Pinned { group, epoch, node, moment }),
                 Ok(_) => Err(unexpected_answer()),
                 Err(InquiryError::Read(
@@ -112,7 +115,7 @@ impl Router {
                 Err(error) => Err(inquiry_error(error)),
             }
         };
-        let parts = self.in_each(&all, deadline, pin).await?;
+        let parts = self.router.in_each(&all, deadline, pin).await?;
         let data_bytes = parts.iter().map(|part| part.moment.data_bytes).sum();
         let parts = Bytes::from(encode(&parts));
         self.recent_backups.add(backup, parts.clone());
@@ -146,7 +149,8 @@ impl Router {
             question: Question::KeepBackup { backup: parts[0].moment.pin },
         };
         // A pin that is lost shows when it is read.
-        let asked: Vec<_> = nodes.into_iter().map(|node| self.ask_node(node, inquiry.clone(), false, until)).collect();
+        let asked: Vec<_> =
+            nodes.into_iter().map(|node| self.router.ask_node(node, inquiry.clone(), false, until)).collect();
         futures::future::join_all(asked).await;
     }
 
@@ -162,9 +166,9 @@ impl Router {
         let mut error =
             ApiError::new(ErrorCode::NotReady, format!("no replica of partition {} can be asked", part.group.0));
         let mut may_come_back =
-            self.view().is_some_and(|view| view.members.iter().any(|it| it.id == part.node && it.online));
-        for node in [Some(part.node), self.node_for(part.group)].into_iter().flatten() {
-            match self.ask_node(node, inquiry.clone(), false, deadline.min(Instant::now() + ASK_LIMIT)).await {
+            self.router.view().is_some_and(|view| view.members.iter().any(|it| it.id == part.node && it.online));
+        for node in [Some(part.node), self.router.node_for(part.group)].into_iter().flatten() {
+            match self.router.ask_node(node, inquiry.clone(), false, deadline.min(Instant::now() + ASK_LIMIT)).await {
                 Ok(Answer::Backup(records, next)) => return Ok((records, next)),
                 Ok(_) => return Err(unexpected_answer()),
                 // The pin's node may answer the next time, with what no other one has.

@@ -1,9 +1,10 @@
 //! Transfers of leadership.
 
+use super::ClusterAdmin;
 use super::members::no_member;
 use crate::peer::frame::{Call, Reply};
 use crate::router::errors::{consensus_error, no_leader};
-use crate::router::{AttemptError, RETRY_DELAY, Router};
+use crate::router::{AttemptError, RETRY_DELAY};
 use mareedb_api::{ApiError, ErrorCode};
 use mareedb_ipc::wire::gateway::AdminRequest;
 use mareedb_ipc::wire::lasting::forwarded::ConsensusError;
@@ -13,7 +14,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use tokio::time::{Instant, timeout_at};
 
-impl Router {
+impl ClusterAdmin {
     /// Transfers leadership of all groups without a row to the member with this name; empty: of the groups of the meta group's leader, to a member that
     /// it chooses. Returns the new leader's name once this node's view shows it.
     ///
@@ -21,14 +22,14 @@ impl Router {
     /// NOT_FOUND: no member has the name. PRECONDITION_FAILED: there is no other member, or this one never takes over. NOT_READY: no member could take over by `deadline`. NO_QUORUM:
     /// nobody leads, or the leader cannot be reached. OUTCOME_UNKNOWN: not seen by `deadline`, or one of several leaders has refused.
     pub async fn transfer_to(&self, name: &str, deadline: Instant) -> Result<String, ApiError> {
-        if self.is_bft() {
+        if self.router.is_bft() {
             let why = "in BFT mode nobody leads: the validators take turns to propose";
             return Err(ApiError::new(ErrorCode::PreconditionFailed, why)
                 .with_remedy("There is nothing to do. A node can be stopped after: maree-db-cli cluster drain NAME."));
         }
-        self.permit(self.pauses.connection(), deadline).map_err(AttemptError::into_api_error)?;
-        let view = self.view().filter(|view| !view.groups.is_empty());
-        let view = view.ok_or_else(|| self.not_ready())?;
+        self.router.permit(self.router.pauses.connection(), deadline).map_err(AttemptError::into_api_error)?;
+        let view = self.router.view().filter(|view| !view.groups.is_empty());
+        let view = view.ok_or_else(|| self.router.not_ready())?;
         if !name.is_empty() {
             let to = view.member_named(name).ok_or_else(|| no_member(name))?;
             let all: Vec<GroupId> =
@@ -64,12 +65,12 @@ impl Router {
         let leader = view.group(META_GROUP).and_then(|meta| meta.leader);
         let members = view.members.iter();
         let mut followers = members.filter(|it| it.voter && Some(it.id) != leader);
-        followers.clone().next().is_some() && followers.all(|it| self.is_quarantined(it.id))
+        followers.clone().next().is_some() && followers.all(|it| self.router.is_quarantined(it.id))
     }
 
     /// As [`why_never`], for a member that has a copy in quarantine.
     fn in_quarantine(&self, member: &MemberView) -> Option<(String, String)> {
-        self.is_quarantined(member.id).then(|| {
+        self.router.is_quarantined(member.id).then(|| {
             let why = format!("the copy on {} is in quarantine, and leads nothing", member.name);
             (why, HEALS.to_owned())
         })
@@ -79,8 +80,8 @@ impl Router {
     /// two leaders there is none for a moment, or this node still names the old one.
     async fn hand_over_to_any(&self, deadline: Instant) -> Result<(Arc<ClusterView>, NodeId, String), ApiError> {
         loop {
-            let mut why = self.no_group();
-            let view = self.view();
+            let mut why = self.router.no_group();
+            let view = self.router.view();
             let meta = view.as_ref().and_then(|view| view.group(META_GROUP));
             if let (Some(view), Some(meta)) = (&view, meta) {
                 why = AttemptError::NotProposed(ErrorCode::NoQuorum, no_leader(view, meta));
@@ -97,7 +98,7 @@ impl Router {
             if Instant::now() >= deadline {
                 return Err(given_up(why));
             }
-            self.wait_to_retry(RETRY_DELAY, deadline).await;
+            self.router.wait_to_retry(RETRY_DELAY, deadline).await;
         }
     }
 
@@ -110,7 +111,7 @@ impl Router {
         deadline: Instant,
     ) -> Result<String, ApiError> {
         loop {
-            let view = self.view().ok_or_else(|| self.not_ready())?;
+            let view = self.router.view().ok_or_else(|| self.router.not_ready())?;
             let led_elsewhere = led_elsewhere(&view, &groups, to);
             let Some(first) = led_elsewhere.first() else {
                 return Ok(member_name(&view, to));
@@ -141,7 +142,7 @@ impl Router {
                     unconfirmed(&view, first, to, "timeout_ms is over")
                 });
             }
-            self.wait_to_retry(RETRY_DELAY, deadline).await;
+            self.router.wait_to_retry(RETRY_DELAY, deadline).await;
         }
     }
 
@@ -156,11 +157,11 @@ impl Router {
         let answer = async {
             if view.me.id == Some(leader) {
                 let request = AdminRequest::TransferLeadership { to };
-                return Ok(self.calls().admin(request).await);
+                return Ok(self.router.calls().admin(request).await);
             }
-            let member = view.member(leader).ok_or_else(|| self.no_group())?;
+            let member = view.member(leader).ok_or_else(|| self.router.no_group())?;
             let call = Call::Transfer { to: to.map(|NodeId(id)| id) };
-            match self.forward(&member.addr, deadline, call).await? {
+            match self.router.forward(&member.addr, deadline, call).await? {
                 Reply::Transferred(result) => Ok(result),
                 _ => Err(AttemptError::Uncertain),
             }
@@ -261,12 +262,12 @@ mod tests {
             let mut view = view(2, 1);
             view.members[2].online = false;
             node.consensus_sends(&FromConsensus::View(Box::new(view)));
-            let router = node.router.clone();
+            let cluster = node.services.cluster.clone();
             let mut groups = vec![FIRST_DATA_GROUP];
             if !before.is_empty() {
                 groups.push(META_GROUP);
             }
-            let transfer = router.hand_over_to(NodeId(3), groups, before, later());
+            let transfer = cluster.hand_over_to(NodeId(3), groups, before, later());
             tokio::pin!(transfer);
             let call = match node.next_call(transfer.as_mut()).await {
                 ToConsensus::Admin { call, .. } => call,
@@ -284,8 +285,8 @@ mod tests {
     async fn a_member_that_is_online_and_cannot_take_over_yet_is_asked_again() {
         let mut node = TestNode::new(Config::default());
         node.set_leaders(1, 1);
-        let router = node.router.clone();
-        let transfer = router.transfer_to("node3", later());
+        let cluster = node.services.cluster.clone();
+        let transfer = cluster.transfer_to("node3", later());
         tokio::pin!(transfer);
         for result in [Err(ConsensusError::Refused("it has just started".into())), Ok("node3".to_owned())] {
             let call = match node.next_call(transfer.as_mut()).await {

@@ -1,16 +1,17 @@
 //! Changes of the members: the node that leads the cluster carries them out. And drains, which concern one node.
 
-use crate::auth::{Need, Who};
+use super::{ClusterAdmin, precondition};
+use crate::auth::{Fresh, Need, Policy, Who};
 use crate::diagnostics::LAGGING_MS;
 use crate::peer::frame::{Call, Reply};
-use crate::router::{AttemptError, FORWARD_LIMIT, Fresh, Leader, RETRY_DELAY, Router};
-use crate::service::partitions::able_voters;
+use crate::router::{AttemptError, FORWARD_LIMIT, Leader, RETRY_DELAY};
+use crate::service::stats_client::is_newcomer_closed;
+use crate::view::able_voters;
 use http::uri::Authority;
-use mareedb_api::values::{JobKind, Power};
+use mareedb_api::values::{AuthMode, JobKind, Power};
 use mareedb_api::{ApiError, ErrorCode, v1};
 use mareedb_ipc::wire::gateway::AdminRequest;
 use mareedb_ipc::wire::lasting::command::LEVEL;
-use mareedb_ipc::wire::lasting::hello::is_release;
 use mareedb_ipc::wire::lasting::members;
 use mareedb_ipc::wire::lasting::members::{
     Job, MembersAction, MembersError, MembersReply, MembersRequest, RefusalKind,
@@ -113,7 +114,7 @@ fn refusal_when_done(action: &MembersAction, view: Option<&ClusterView>) -> Opti
     }
 }
 
-impl Router {
+impl ClusterAdmin {
     /// Asks the node that leads the cluster, again until it gives a final answer. Asked twice, the same is begun once.
     ///
     /// # Errors
@@ -129,7 +130,7 @@ impl Router {
             self.check_newcomer_is_closed(addr, deadline).await?;
         }
         let mut request = MembersRequest { by: who.does(&action), wait_ms: 0, action };
-        let when_done = refusal_when_done(&request.action, self.view().as_deref());
+        let when_done = refusal_when_done(&request.action, self.router.view().as_deref());
         // Whether an attempt without an answer may have begun it.
         let mut uncertain = false;
         loop {
@@ -160,10 +161,10 @@ impl Router {
                     error.into_api_error()
                 }
             };
-            self.wait_to_retry(RETRY_DELAY, deadline).await;
+            self.router.wait_to_retry(RETRY_DELAY, deadline).await;
             // ACCESS-2: the permission may have ended while the request waited.
             let power = if request.action == MembersAction::Jobs { Power::Monitor } else { Power::Operator };
-            let denied = self.allow(who, power.as_str(), Need::Power(power), Fresh::Local, deadline).await.err();
+            let denied = self.router.allow(who, power.as_str(), Need::Power(power), Fresh::Local, deadline).await.err();
             if Instant::now() >= deadline || denied.is_some() {
                 let what = "no answer in time; the change may have begun";
                 let jobs = "maree-db-cli cluster jobs shows what is under way. The same command can be repeated.";
@@ -180,17 +181,17 @@ impl Router {
 
     async fn ask_leader(&self, request: &MembersRequest, deadline: Instant) -> Result<MembersReply, AttemptError> {
         let reply = async {
-            let leader = if self.is_bft() { Leader::Here } else { self.leader_of(META_GROUP)? };
+            let leader = if self.router.is_bft() { Leader::Here } else { self.router.leader_of(META_GROUP)? };
             match leader {
-                Leader::Here => Ok(self.calls().members(request.clone()).await),
+                Leader::Here => Ok(self.router.calls().members(request.clone()).await),
                 Leader::At(leader, addr) => {
-                    self.check_release(&addr)?;
+                    self.router.check_release(&addr)?;
                     if request.action == MembersAction::Finalize {
-                        let view = self.view().ok_or_else(|| self.no_group())?;
+                        let view = self.router.view().ok_or_else(|| self.router.no_group())?;
                         check_leader_can_finalize(&view, leader)?;
                     }
                     let call = Call::Members(request.clone());
-                    match self.forward(&addr, deadline, call).await? {
+                    match self.router.forward(&addr, deadline, call).await? {
                         Reply::Members(reply) => Ok(reply),
                         _ => Err(AttemptError::Uncertain),
                     }
@@ -201,32 +202,17 @@ impl Router {
         reply.unwrap_or(Err(AttemptError::Uncertain))
     }
 
-    /// A node of release 0.1 would end the stream over a call that it does not know, and with it all that others wait for.
-    pub(crate) fn check_release(&self, addr: &str) -> Result<(), AttemptError> {
-        let view = self.view();
-        let mut members = view.iter().flat_map(|view| &view.members);
-        match members.find(|member| member.addr == addr) {
-            Some(old) if !old.version.is_empty() && !is_release(&old.version, 0, 2) => {
-                let what = format!("{} runs {}, which does not know this", old.name, old.version);
-                let error = ApiError::new(ErrorCode::PreconditionFailed, what);
-                let remedy = "Upgrade it first. If it leads: maree-db-cli cluster transfer-leadership moves that to an upgraded node.";
-                Err(AttemptError::Final(error.with_remedy(remedy)))
-            }
-            _ => Ok(()),
-        }
-    }
-
     /// Drains a member, or takes that back, and waits until this node's view shows it: it leads nothing then. `dry_run`: only checks.
     ///
     /// # Errors
     /// There is no such member, it does not answer, or the others could not go on without it.
     pub async fn drain(&self, name: &str, drains: bool, dry_run: bool, deadline: Instant) -> Result<(), ApiError> {
-        let view = self.view().filter(|view| !view.members.is_empty());
-        let view = view.ok_or_else(|| self.not_ready())?;
+        let view = self.router.view().filter(|view| !view.members.is_empty());
+        let view = view.ok_or_else(|| self.router.not_ready())?;
         let member = view.member_named(name).ok_or_else(|| no_member(name))?;
         let id = member.id;
         let knows_voters = |group: &GroupView| group.replicas.iter().any(|(.., votes)| *votes);
-        if self.is_bft() && !dry_run && view.me.id != Some(id) {
+        if self.router.is_bft() && !dry_run && view.me.id != Some(id) {
             let why =
                 format!("in BFT mode a node takes orders from its own operator alone, and this is {}", view.me.name);
             return Err(ApiError::new(ErrorCode::Forbidden, why).with_remedy(format!("Run the command on {name}.")));
@@ -258,7 +244,7 @@ impl Router {
             if let Err(AttemptError::Final(error)) = asked {
                 return Err(error);
             }
-            let is_done = self.view().is_some_and(|view| {
+            let is_done = self.router.view().is_some_and(|view| {
                 let leads = view.groups.iter().any(|group| group.leader == Some(id));
                 let shown = view.member(id).is_some_and(|member| member.draining == drains);
                 shown && !(drains && leads)
@@ -274,7 +260,7 @@ impl Router {
                 return Err(ApiError::new(ErrorCode::NotReady, why)
                     .with_remedy("See maree-db-cli cluster status, and try again."));
             }
-            self.wait_to_retry(RETRY_DELAY, deadline).await;
+            self.router.wait_to_retry(RETRY_DELAY, deadline).await;
         }
     }
 
@@ -286,11 +272,11 @@ impl Router {
         deadline: Instant,
     ) -> Result<(), AttemptError> {
         if view.me.id == Some(member.id) {
-            let drained = self.calls().admin(AdminRequest::Drain { drains }).await;
+            let drained = self.router.calls().admin(AdminRequest::Drain { drains }).await;
             return drained.map(drop).map_err(crate::router::errors::consensus_error);
         }
-        self.check_release(&member.addr)?;
-        let asked = self.forward(&member.addr, deadline, Call::Drain(drains));
+        self.router.check_release(&member.addr)?;
+        let asked = self.router.forward(&member.addr, deadline, Call::Drain(drains));
         asked.await.map(drop)
     }
 
@@ -299,7 +285,7 @@ impl Router {
     async fn stay_drained(&self, view: &ClusterView, member: &MemberView, deadline: Instant) -> Result<(), ApiError> {
         tokio::time::sleep(REPORTED).await;
         // Lag does not count any more: a node that takes a partition over has some for a moment.
-        let Some(why) = self.view().and_then(|now| self.why_needed(&now, member.id, u64::MAX)) else {
+        let Some(why) = self.router.view().and_then(|now| self.why_needed(&now, member.id, u64::MAX)) else {
             return Ok(());
         };
         let taken_back = self.set_drained(view, member, false, deadline).await;
@@ -324,7 +310,7 @@ impl Router {
                 _ if member.disk_stalled => "has a stalled disk",
                 _ if member.draining => "is drained",
                 _ if member.leaving => "is being removed",
-                _ if self.is_quarantined(member.id) => "is in quarantine",
+                _ if self.router.is_quarantined(member.id) => "is in quarantine",
                 _ if !is_sound || member.lag_ms.is_some_and(|lag| lag > lag_ms_max) => "is behind",
                 _ => return None,
             })
@@ -342,6 +328,23 @@ impl Router {
         details.extend(others.filter_map(|member| Some(format!("{} {}", member.name, hindrance(member)?))));
         let name = view.member(id).map_or("it", |member| member.name.as_str());
         Some(format!("without {name} too few members could acknowledge writes ({})", details.join("; ")))
+    }
+
+    /// In BFT mode each node has its own users, and gets all keys. So a closed node approves only a new node that is closed, too.
+    async fn check_newcomer_is_closed(&self, addr: &str, deadline: Instant) -> Result<(), ApiError> {
+        if !self.router.is_bft() || Policy::decode(self.router.newest_policy(deadline).await?).mode != AuthMode::Closed
+        {
+            return Ok(());
+        }
+        let what = match is_newcomer_closed(&self.router, addr).await {
+            Some(true) => return Ok(()),
+            Some(false) => "would serve all keys without credentials",
+            None => "does not say whether it needs credentials",
+        };
+        Err(precondition(
+            format!("this node is closed, and the node at {addr} {what}: in BFT mode each node has its own users"),
+            "Start that node and close it first, on its machine: maree-db-cli user add, and maree-db-cli auth close. Nothing was approved.",
+        ))
     }
 }
 

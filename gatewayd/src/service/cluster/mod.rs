@@ -4,3 +4,22 @@ mod leadership;
 mod members;
 
 pub(crate) use members::no_member;
+
+use crate::router::Router;
+use mareedb_api::{ApiError, ErrorCode};
+use std::sync::Arc;
+
+pub(super) fn precondition(why: impl Into<String>, remedy: &str) -> ApiError {
+    ApiError::new(ErrorCode::PreconditionFailed, why).with_remedy(remedy)
+}
+
+/// Executes an operator's changes to the cluster.
+pub(crate) struct ClusterAdmin {
+    pub(super) router: Arc<Router>,
+}
+
+impl ClusterAdmin {
+    pub(super) fn new(router: Arc<Router>) -> Arc<ClusterAdmin> {
+        Arc::new(ClusterAdmin { router })
+    }
+}

@@ -1,6 +1,7 @@
 //! Conditions for writes of one key (If-Match, If-None-Match): revisions that its last change must have, or must not have.
 
-use super::{Router, display_key};
+use super::Router;
+use crate::text::display_key;
 use bytes::Bytes;
 use mareedb_api::{ApiError, ErrorCode};
 use mareedb_ipc::wire::lasting::command::{Compare, CompareOp, CompareTarget};

@@ -1,6 +1,6 @@
 //! Converts between the messages of the public contract and those of the state machine.
 
-use crate::router::Router;
+use super::KvService;
 use bytes::Bytes;
 use mareedb_api::{ApiError, ErrorCode, v1};
 use mareedb_config::bounds::{ON_EXPIRY_BYTES_MAX, TTL_MS_MAX, TTL_MS_MIN};
@@ -47,7 +47,7 @@ pub(super) fn order(number: i32) -> Result<Order, ApiError> {
     }
 }
 
-impl Router {
+impl KvService {
     /// The operation for a put whose key and value are checked.
     pub(super) fn put_op(
         &self,
@@ -61,7 +61,7 @@ impl Router {
         };
         let on_expiry = lifetime.on_expiry.map(|v1::OnExpiry { key, value }| Box::new(OnExpiry { key, value }));
         if let Some(put) = &on_expiry {
-            self.check_key(format_args!("the key of on_expiry of {at}"), &put.key)?;
+            self.router.check_key(format_args!("the key of on_expiry of {at}"), &put.key)?;
             if put.bytes() > ON_EXPIRY_BYTES_MAX {
                 let what = format!("on_expiry of {at} has {} bytes, at most {ON_EXPIRY_BYTES_MAX}", put.bytes());
                 return Err(ApiError::new(ErrorCode::ValueTooLarge, what)

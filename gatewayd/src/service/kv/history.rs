@@ -1,9 +1,10 @@
 //! The past: the revision of a time, the versions of a key, and how long history is kept.
 
+use super::KvService;
 use super::convert::to_change;
-use crate::auth::{Keys, Need, Who};
+use crate::auth::{Fresh, Keys, Need, Who};
 use crate::limits::admission::Kind;
-use crate::router::{Fresh, ReadKey, Router, unexpected_answer};
+use crate::router::{ReadKey, unexpected_answer};
 use mareedb_api::{ApiError, time, v1};
 use mareedb_ipc::wire::Revision;
 use mareedb_ipc::wire::lasting::command::{Op, Txn};
@@ -15,7 +16,7 @@ use tokio::time::{Instant, sleep};
 /// Time that this node's replica has to say how far it is. After that the leader is asked.
 const LOCAL_LIMIT: Duration = Duration::from_millis(100);
 
-impl Router {
+impl KvService {
     /// The revision that a request names, by its number or by a time; `None`: the present.
     pub(crate) async fn revision_for(
         &self,
@@ -43,17 +44,17 @@ impl Router {
                 time::show(wall_ms())
             ))
         };
-        if unix_ms > wall_ms() + self.config.cluster.max_clock_offset_ms {
+        if unix_ms > wall_ms() + self.router.config.cluster.max_clock_offset_ms {
             return Err(future());
         }
         let wanted = Revision(Revision::from_unix_ms(unix_ms + 1).0 - 1);
-        let local = self.replica_status(Fresh::Local, deadline.min(Instant::now() + LOCAL_LIMIT)).await;
+        let local = self.router.replica_status(Fresh::Local, deadline.min(Instant::now() + LOCAL_LIMIT)).await;
         if local.is_ok_and(|status| status.revision >= wanted) {
             return Ok(wanted);
         }
         loop {
             let reached = self.carry_out(who, "txn", Txn::default(), None, None, deadline).await;
-            let reached = reached.map_err(super::as_read_error)?.revision;
+            let reached = reached.map_err(crate::router::as_read_error)?.revision;
             if reached >= wanted {
                 return Ok(wanted);
             }
@@ -70,22 +71,23 @@ impl Router {
     /// # Errors
     /// See docs/errors.md.
     pub async fn versions(&self, who: &Who, request: v1::VersionsRequest) -> Result<v1::VersionsResponse, ApiError> {
-        self.check_key(format_args!("the key"), &request.key)?;
-        let deadline = self.deadline(request.timeout_ms)?;
+        self.router.check_key(format_args!("the key"), &request.key)?;
+        let deadline = self.router.deadline(request.timeout_ms)?;
         let (read, permit) =
-            self.authorize(who, "history", ReadKey(request.key), Fresh::Linearizable, deadline).await?;
+            self.router.authorize(who, "history", ReadKey(request.key), Fresh::Linearizable, deadline).await?;
         let ReadKey(key) = &*read;
-        let _slot = self.admit(Kind::Other)?;
+        let _slot = self.router.admit(Kind::Other)?;
         let range = [(key.clone(), mareedb_api::keys::next_key(key))];
         let question = Question::Versions {
             key: key.clone(),
             before: Revision(if request.before_revision == 0 { u64::MAX } else { request.before_revision }),
-            limit: self.page_items(request.limit),
+            limit: self.router.page_items(request.limit),
         };
         let question = &question;
         let answer = self
+            .router
             .in_each(&range, deadline, |part| async move {
-                self.inquire_in(&part, question.clone(), Fresh::Linearizable, deadline).await
+                self.router.inquire_in(&part, question.clone(), Fresh::Linearizable, deadline).await
             })
             .await;
         match permit.end_read(&read, answer, |_| 0, deadline).await?.pop() {
@@ -101,8 +103,8 @@ impl Router {
     /// # Errors
     /// See docs/errors.md.
     pub async fn retention(&self, who: &Who, request: v1::RetentionRequest) -> Result<v1::RetentionResponse, ApiError> {
-        let deadline = self.deadline(request.timeout_ms)?;
-        let grant = self.allow_keys(who, "retention", Need::AnyKey, Fresh::Linearizable, deadline).await?;
+        let deadline = self.router.deadline(request.timeout_ms)?;
+        let grant = self.router.allow_keys(who, "retention", Need::AnyKey, Fresh::Linearizable, deadline).await?;
         if let Some(v1::RetainedPrefix { prefix, history_ms, .. }) = request.set {
             // A child has inherited its parent's prefixes, also those of which it has no key.
             let keys = [match history_ms {
@@ -114,23 +116,23 @@ impl Router {
             self.write_one(who, "retention", op.clone(), "", deadline).await?;
             let retain = |part: crate::router::Part| async move {
                 if part.is_first() {
-                    self.status_of(&part, Fresh::Linearizable, deadline).await.map(drop)
+                    self.router.status_of(&part, Fresh::Linearizable, deadline).await.map(drop)
                 } else {
-                    self.write_in(&part, "retention", op.clone(), deadline).await.map(drop)
+                    self.router.write_in(&part, "retention", op.clone(), deadline).await.map(drop)
                 }
             };
-            self.in_each(&keys, deadline, retain).await.map_err(|error| {
+            self.router.in_each(&keys, deadline, retain).await.map_err(|error| {
                 let why = format!("the retention is not yet set in all partitions: {}", error.message);
                 ApiError::new(mareedb_api::ErrorCode::OutcomeUnknown, why).with_remedy("Repeat the request.")
             })?;
         }
-        let mut status = self.replica_status(Fresh::Linearizable, deadline).await?;
-        if self.is_partitioned() {
+        let mut status = self.router.replica_status(Fresh::Linearizable, deadline).await?;
+        if self.router.is_partitioned() {
             // What all partitions can read.
             let ask = |part: crate::router::Part| async move {
-                Ok((self.status_of(&part, Fresh::Linearizable, deadline).await?, part.range))
+                Ok((self.router.status_of(&part, Fresh::Linearizable, deadline).await?, part.range))
             };
-            for (other, range) in self.in_each(&[Default::default()], deadline, ask).await? {
+            for (other, range) in self.router.in_each(&[Default::default()], deadline, ask).await? {
                 status.oldest = status.oldest.max(other.oldest);
                 for (prefix, history_ms, oldest) in &mut status.retained {
                     if range.contains(prefix) || range.start.starts_with(prefix) {

@@ -14,6 +14,7 @@ pub(crate) use range::{continue_at, key_range};
 
 use crate::auth::Who;
 use crate::limits::admission::Kind;
+use crate::limits::sizes::{check_length, items_within};
 use crate::router::{Freshness, Router};
 use bytes::Bytes;
 use convert::{Lifetime, to_item};
@@ -25,6 +26,7 @@ use mareedb_ipc::wire::lasting::command::{ClientSignature, IdempotencyKey, Op, O
 use mareedb_ipc::wire::lasting::forwarded::Query;
 use signature::Identity;
 use std::fmt::Arguments;
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -38,36 +40,16 @@ const _: () = assert!(
     "the contract allows what storaged takes"
 );
 
-impl Router {
-    /// The deadline for this `timeout_ms`; 0: the default.
-    ///
-    /// # Errors
-    /// BAD_REQUEST: it is more than the limit.
-    pub fn deadline(&self, timeout_ms: u64) -> Result<Instant, ApiError> {
-        let max = self.config.limits.timeout_ms_max;
-        if timeout_ms > max {
-            // The client library reads the limit from these words.
-            return Err(ApiError::bad_request(format!("timeout_ms is {timeout_ms}, at most {max}")));
-        }
-        let ms = if timeout_ms == 0 { mareedb_api::DEFAULT_TIMEOUT_MS.min(max) } else { timeout_ms };
-        Ok(Instant::now() + Duration::from_millis(ms))
-    }
+/// Reads and writes keys: gets, puts, ranges, transactions and history.
+pub struct KvService {
+    /// Executes the requests, and holds their limits.
+    pub router: Arc<Router>,
+}
 
-    /// `at` names the key in the error.
-    pub(crate) fn check_key(&self, at: Arguments<'_>, key: &[u8]) -> Result<(), ApiError> {
-        if key.is_empty() {
-            return Err(ApiError::bad_request(format!("{at} is empty")));
-        }
-        check_length(at, key, self.config.limits.key_bytes_max)
-    }
-
-    /// `at` names the value in the error.
-    pub(crate) fn check_value(&self, at: Arguments<'_>, bytes: u64) -> Result<(), ApiError> {
-        let max = self.config.limits.value_bytes_max;
-        if bytes > max {
-            return Err(ApiError::new(ErrorCode::ValueTooLarge, format!("{at} has {bytes} bytes, at most {max}")));
-        }
-        Ok(())
+impl KvService {
+    /// Creates a service that executes its requests through `router`.
+    pub fn new(router: Arc<Router>) -> Arc<KvService> {
+        Arc::new(KvService { router })
     }
 
     async fn transact(
@@ -112,7 +94,7 @@ impl Router {
         if freshness == Freshness::Linearizable {
             return None;
         }
-        let age = self.age(self.view()?.partition_of(key)?.id, applied_index);
+        let age = self.router.age(self.router.view()?.partition_of(key)?.id, applied_index);
         let age = match freshness {
             Freshness::AtMost(limit) => age.map_or(limit, |age| age.min(limit)),
             _ => age?,
@@ -122,9 +104,9 @@ impl Router {
 
     /// Most items of a range in a transaction. In BFT mode all nodes go by the cluster's limit: the fingerprint is of what the log has (BFT-11).
     fn txn_items(&self, limit: u32) -> u32 {
-        match self.view().and_then(|view| Some(view.bft.as_ref()?.page_items)) {
+        match self.router.view().and_then(|view| Some(view.bft.as_ref()?.page_items)) {
             Some(max) => items_within(limit.into(), max),
-            None => self.page_items(limit.into()),
+            None => self.router.page_items(limit.into()),
         }
     }
 
@@ -140,9 +122,9 @@ impl Router {
         if signature.is_some() {
             signature::check_signable(&txn)?;
         }
-        let slot = self.admit(Kind::Write)?;
+        let slot = self.router.admit(Kind::Write)?;
         let (is_keyed, is_signed) = (idempotency.is_some(), signature.is_some());
-        let done = self.write(who, operation, txn, idempotency, signature, deadline).await;
+        let done = self.router.write(who, operation, txn, idempotency, signature, deadline).await;
         let done = done.map_err(|error| if is_signed { signature::left_open(error) } else { error });
         let done = done.map_err(|error| ApiError {
             // It takes effect once, whatever has become of it.
@@ -163,8 +145,8 @@ impl Router {
         identity: Identity<'_>,
         timeout_ms: u64,
     ) -> Result<TxnResult, ApiError> {
-        condition.check(self)?;
-        let deadline = self.deadline(timeout_ms)?;
+        condition.check(&self.router)?;
+        let deadline = self.router.deadline(timeout_ms)?;
         let operation = match op {
             Op::Delete { .. } => "delete",
             _ => "put",
@@ -179,7 +161,7 @@ impl Router {
             let Some(first) = revisions.first() else {
                 return Err(condition.not_met(key));
             };
-            if self.is_bft() && idempotency.is_some() {
+            if self.router.is_bft() && idempotency.is_some() {
                 let what = "in BFT mode a write with an idempotency key takes one revision in If-Match";
                 return Err(ApiError::new(ErrorCode::Unsupported, what)
                     .with_remedy("Name one revision, or leave the idempotency key out."));
@@ -205,7 +187,7 @@ impl Router {
     /// Reads the revision of a key's last change; 0: it is absent.
     async fn revision_of(&self, who: &Who, key: &Bytes, deadline: Instant) -> Result<u64, ApiError> {
         let query = Query::Get { key: key.clone(), revision: None };
-        let found = self.read(who, Kind::Get, key, query, Freshness::Linearizable, deadline).await?;
+        let found = self.router.read(who, Kind::Get, key, query, Freshness::Linearizable, deadline).await?;
         let item = found.items.first();
         Ok(item.map_or(0, |item| item.mod_revision.0))
     }
@@ -219,7 +201,7 @@ impl Router {
         self.put_if(who, request, &condition).await
     }
 
-    /// [`Router::put`] under this condition in place of the request's own.
+    /// [`Self::put`] under this condition in place of the request's own.
     ///
     /// # Errors
     /// See docs/errors.md.
@@ -229,8 +211,8 @@ impl Router {
         request: v1::PutRequest,
         condition: &Condition,
     ) -> Result<v1::PutResponse, ApiError> {
-        self.check_key(format_args!("the key"), &request.key)?;
-        self.check_value(format_args!("the value"), request.value.len() as u64)?;
+        self.router.check_key(format_args!("the key"), &request.key)?;
+        self.router.check_value(format_args!("the value"), request.value.len() as u64)?;
         let key = request.key;
         let lifetime = Lifetime { ttl_ms: request.ttl_ms, lease: request.lease, on_expiry: request.on_expiry };
         let op = self.put_op(format_args!("the put"), key.clone(), request.value, lifetime)?;
@@ -248,7 +230,7 @@ impl Router {
         self.delete_if(who, request, &condition).await
     }
 
-    /// [`Router::delete`] under this condition in place of the request's own.
+    /// [`Self::delete`] under this condition in place of the request's own.
     ///
     /// # Errors
     /// See docs/errors.md.
@@ -258,7 +240,7 @@ impl Router {
         request: v1::DeleteRequest,
         condition: &Condition,
     ) -> Result<v1::DeleteResponse, ApiError> {
-        self.check_key(format_args!("the key"), &request.key)?;
+        self.router.check_key(format_args!("the key"), &request.key)?;
         let key = request.key;
         let op = Op::Delete { key: key.clone() };
         let identity = Identity { idempotency_key: &request.idempotency_key, signature: &request.signature };
@@ -272,8 +254,8 @@ impl Router {
     /// # Errors
     /// See docs/errors.md; an absent key is no error here.
     pub async fn get(&self, who: &Who, request: v1::GetRequest) -> Result<v1::GetResponse, ApiError> {
-        self.check_key(format_args!("the key"), &request.key)?;
-        let deadline = self.deadline(request.timeout_ms)?;
+        self.router.check_key(format_args!("the key"), &request.key)?;
+        let deadline = self.router.deadline(request.timeout_ms)?;
         let freshness = freshness(request.consistency, request.max_staleness_ms)?;
         let kind = match freshness {
             Freshness::Linearizable => Kind::Get,
@@ -283,24 +265,11 @@ impl Router {
             key: request.key.clone(),
             revision: self.revision_for(who, request.revision, request.at_unix_ms, deadline).await?,
         };
-        let response = self.read(who, kind, &request.key, query, freshness, deadline).await?;
+        let response = self.router.read(who, kind, &request.key, query, freshness, deadline).await?;
         Ok(v1::GetResponse {
             age_ms: self.age_ms(freshness, &request.key, response.applied_index),
             item: response.items.into_iter().next().map(to_item),
         })
-    }
-
-    /// Most items of a page for this `limit`; 0: as many as allowed.
-    pub fn page_items(&self, limit: u64) -> u32 {
-        items_within(limit, self.config.limits.page_items_max)
-    }
-}
-
-/// The error of a write that changes no data, and only serves a read: nothing is uncertain to the client.
-pub(crate) fn as_read_error(error: ApiError) -> ApiError {
-    match error.code {
-        ErrorCode::OutcomeUnknown => ApiError::new(ErrorCode::NoQuorum, "the leader did not answer in time"),
-        _ => error,
     }
 }
 
@@ -308,11 +277,6 @@ pub(crate) fn as_read_error(error: ApiError) -> ApiError {
 pub(crate) fn left_ms(deadline: Instant) -> u64 {
     let left = deadline.saturating_duration_since(Instant::now());
     u64::try_from(left.as_millis()).unwrap_or(u64::MAX).max(1)
-}
-
-fn items_within(limit: u64, max: u64) -> u32 {
-    let items = if limit == 0 { max } else { limit.min(max) };
-    u32::try_from(items).unwrap_or(u32::MAX)
 }
 
 /// The idempotency key with a fingerprint of the transaction; `None`: there is none.
@@ -325,24 +289,6 @@ fn new_idempotency_key(txn: &Txn, key: &str) -> Result<Option<IdempotencyKey>, A
     }
     Ok((!key.is_empty())
         .then(|| IdempotencyKey { key: key.to_owned(), fingerprint: xxhash_rust::xxh3::xxh3_128(&encode(txn)) }))
-}
-
-/// A key as text for an error message, cut if it is long.
-pub(crate) fn display_key(key: &[u8]) -> String {
-    const BYTES_MAX: usize = 100;
-    match key.get(..BYTES_MAX) {
-        Some(begin) if key.len() > BYTES_MAX => {
-            format!("the key '{}'... of {} bytes", begin.escape_ascii(), key.len())
-        }
-        _ => format!("the key '{}'", key.escape_ascii()),
-    }
-}
-
-fn check_length(at: Arguments<'_>, key: &[u8], max: u64) -> Result<(), ApiError> {
-    if key.len() as u64 <= max {
-        return Ok(());
-    }
-    Err(ApiError::new(ErrorCode::KeyTooLarge, format!("{at} has {} bytes, at most {max}", key.len())))
 }
 
 /// Bounds may be longer than the keys of this node: a page that ends at such a key goes on from there.
@@ -369,6 +315,7 @@ fn freshness(consistency: i32, max_staleness_ms: u64) -> Result<Freshness, ApiEr
 mod tests {
     use super::*;
     use crate::router::tests::TestNode;
+    use crate::text::display_key;
     use mareedb_api::keys::next_key;
     use mareedb_config::Config;
 
@@ -399,7 +346,7 @@ mod tests {
         }
         // The range itself takes it: only no group is known yet.
         let request = v1::RangeRequest { start: next, timeout_ms: 1, ..v1::RangeRequest::default() };
-        let page = router.page(Who::itself(), &request, 1).await;
+        let page = KvService::new(router).page(Who::itself(), &request, 1).await;
         assert_eq!(page.err().map(|error| error.code), Some(ErrorCode::NotReady));
     }
 

@@ -1,10 +1,10 @@
 //! Ranges: their bounds, their pages, their number of keys, and their deletion.
 
 use super::convert::{self, to_item};
-use super::{BOUND_BYTES_MAX, TXN_BOUND_BYTES_MAX, check_bounds, freshness};
+use super::{BOUND_BYTES_MAX, KvService, TXN_BOUND_BYTES_MAX, check_bounds, freshness};
 use crate::auth::Who;
 use crate::limits::admission::Kind;
-use crate::router::{Router, unexpected_answer};
+use crate::router::unexpected_answer;
 use bytes::Bytes;
 use mareedb_api::keys::{after_prefix, next_key};
 use mareedb_api::{ApiError, ErrorCode, v1};
@@ -88,17 +88,17 @@ fn next_after(last: &Item, order: Order) -> Bytes {
     [&sorted_by.0.to_be_bytes(), &last.key[..]].concat().into()
 }
 
-impl Router {
+impl KvService {
     /// Reads one page of a range, with at most `limit` items.
     ///
     /// # Errors
     /// See docs/errors.md.
     pub async fn page(&self, who: &Who, request: &v1::RangeRequest, limit: u32) -> Result<Page, ApiError> {
-        let deadline = self.deadline(request.timeout_ms)?;
+        let deadline = self.router.deadline(request.timeout_ms)?;
         self.page_by(who, request, limit, deadline).await
     }
 
-    /// [`Router::page`] with a deadline that is known already.
+    /// [`Self::page`] with a deadline that is known already.
     pub(crate) async fn page_by(
         &self,
         who: &Who,
@@ -114,13 +114,13 @@ impl Router {
         }
         check_bounds(at, &start, &end, BOUND_BYTES_MAX)?;
         let freshness = freshness(request.consistency, request.max_staleness_ms)?;
-        let max_bytes = u32::try_from(self.config.limits.page_bytes_max).unwrap_or(u32::MAX);
+        let max_bytes = u32::try_from(self.router.config.limits.page_bytes_max).unwrap_or(u32::MAX);
         let revision = self.revision_for(who, request.revision, request.at_unix_ms, deadline).await?;
         let query = if order == Order::Key {
             Query::Range { start: start.clone(), end, limit, max_bytes, revision, keys_only }
         } else {
             // The leader may have to read it.
-            self.await_watch_level(deadline).await?;
+            self.router.await_watch_level(deadline).await?;
             let sorted_by = |item: &v1::Item| {
                 Revision(if order == Order::Oldest { item.create_revision } else { item.mod_revision })
             };
@@ -136,7 +136,7 @@ impl Router {
                 after,
             }))
         };
-        let mut response = self.read(who, Kind::Other, &start, query, freshness, deadline).await?;
+        let mut response = self.router.read(who, Kind::Other, &start, query, freshness, deadline).await?;
         if request.correct_expiry {
             self.correct_expiry(&mut response.items, deadline).await?;
         }
@@ -154,19 +154,21 @@ impl Router {
     /// # Errors
     /// See docs/errors.md.
     pub async fn count(&self, who: &Who, mut request: v1::RangeRequest) -> Result<v1::CountResponse, ApiError> {
-        let deadline = self.deadline(request.timeout_ms)?;
+        let deadline = self.router.deadline(request.timeout_ms)?;
         (request.keys_only, request.order, request.after) = (true, v1::Order::Key.into(), None);
         let mut count = 0;
         loop {
             let page =
-                self.page_by(who, &request, self.page_items(0), deadline).await.map_err(|error| match count {
-                    1.. if Instant::now() >= deadline => ApiError::new(
-                        error.code,
-                        format!("{count} keys were counted within timeout_ms, and there are more"),
-                    )
-                    .with_remedy("Allow more time, or count a smaller range."),
-                    _ => error,
-                })?;
+                self.page_by(who, &request, self.router.page_items(0), deadline).await.map_err(
+                    |error| match count {
+                        1.. if Instant::now() >= deadline => ApiError::new(
+                            error.code,
+                            format!("{count} keys were counted within timeout_ms, and there are more"),
+                        )
+                        .with_remedy("Allow more time, or count a smaller range."),
+                        _ => error,
+                    },
+                )?;
             count += page.items.len() as u64;
             match page.next {
                 Some(next) => continue_at(&mut request, page.revision, next),
@@ -186,7 +188,7 @@ impl Router {
         who: &Who,
         request: v1::DeleteRangeRequest,
     ) -> Result<v1::DeleteRangeResponse, ApiError> {
-        let deadline = self.deadline(request.timeout_ms)?;
+        let deadline = self.router.deadline(request.timeout_ms)?;
         let (mut start, end) = key_range(format_args!("the range"), &request.range.unwrap_or_default())?;
         if start.is_empty() && end.is_empty() && !request.all {
             return Err(ApiError::bad_request("the range has all keys; nothing was deleted")

@@ -1,6 +1,6 @@
 //! A client's signature of a write. The validators verify it: this node only reads it.
 
-use crate::router::Router;
+use super::KvService;
 use bytes::Bytes;
 use mareedb_api::{ApiError, ErrorCode};
 use mareedb_ipc::wire::lasting::command::{ClientSignature, Op, Txn};
@@ -14,13 +14,13 @@ pub(super) struct Identity<'a> {
     pub(super) signature: &'a str,
 }
 
-impl Router {
+impl KvService {
     /// `None`: the write is not signed.
     pub(super) fn signature(&self, identity: Identity<'_>) -> Result<Option<Box<ClientSignature>>, ApiError> {
         if identity.signature.is_empty() {
             return Ok(None);
         }
-        self.require_bft("signed writes")?;
+        self.router.require_bft("signed writes")?;
         if identity.idempotency_key.is_empty() {
             return Err(ApiError::bad_request(
                 "a signed write needs an idempotency key: else any node could repeat it",

@@ -2,9 +2,8 @@
 
 use super::convert::{self, Lifetime, to_result};
 use super::range::{bounds, key_range};
-use super::{Identity, TXN_BOUND_BYTES_MAX, check_bounds};
+use super::{Identity, KvService, TXN_BOUND_BYTES_MAX, check_bounds};
 use crate::auth::Who;
-use crate::router::Router;
 use mareedb_api::{ApiError, ErrorCode, v1};
 use mareedb_config::bounds::OUTCOME_BYTES_MAX;
 use mareedb_ipc::wire::lasting::command::{Compare, CompareOp, CompareTarget, Move, Op, Order, Take, Txn};
@@ -27,13 +26,13 @@ fn past_reads(ops: &[v1::Op]) -> Vec<(usize, v1::Op)> {
     past.map(|(at, op)| (at, op.clone())).collect()
 }
 
-impl Router {
+impl KvService {
     /// Carries out a transaction.
     ///
     /// # Errors
     /// See docs/errors.md.
     pub async fn txn(&self, who: &Who, request: v1::TxnRequest) -> Result<v1::TxnResponse, ApiError> {
-        let limits = &self.config.limits;
+        let limits = &self.router.config.limits;
         let operations = request.compare.len().max(request.success.len()).max(request.failure.len());
         if operations as u64 > limits.txn_operations_max {
             return Err(ApiError::bad_request(format!(
@@ -56,7 +55,7 @@ impl Router {
         if txn.compare.is_empty() && txn.success.is_empty() && txn.failure.is_empty() && !has_past {
             return Err(ApiError::bad_request("the transaction is empty"));
         }
-        let deadline = self.deadline(request.timeout_ms)?;
+        let deadline = self.router.deadline(request.timeout_ms)?;
         let identity = Identity { idempotency_key: &request.idempotency_key, signature: &request.signature };
         if has_past && !request.signature.is_empty() {
             return Err(ApiError::bad_request(
@@ -121,7 +120,7 @@ impl Router {
                             order,
                             ..v1::RangeRequest::default()
                         };
-                        let page = self.page_by(who, &request, self.page_items(limit), deadline).await?;
+                        let page = self.page_by(who, &request, self.router.page_items(limit), deadline).await?;
                         Kind::Range(op_result::Range { items: page.items, more: page.next.is_some() })
                     }
                     _ => continue,
@@ -155,7 +154,11 @@ impl Router {
                 )));
             }
             Some(prefix) => {
-                super::check_length(format_args!("{at}.to"), &prefix, self.config.limits.key_bytes_max)?;
+                crate::limits::sizes::check_length(
+                    format_args!("{at}.to"),
+                    &prefix,
+                    self.router.config.limits.key_bytes_max,
+                )?;
                 Some(Move { prefix, life, puts_back: take.put_back })
             }
         };
@@ -164,7 +167,7 @@ impl Router {
 
     fn compare(&self, i: usize, compare: v1::Compare) -> Result<Compare, ApiError> {
         use v1::compare::{Operator, Target};
-        self.check_key(format_args!("compare[{i}].key"), &compare.key)?;
+        self.router.check_key(format_args!("compare[{i}].key"), &compare.key)?;
         let (plain, or_absent) = match Operator::try_from(compare.op) {
             Ok(Operator::Equal) => (CompareOp::Equal, CompareOp::EqualOrAbsent),
             Ok(Operator::NotEqual) => (CompareOp::NotEqual, CompareOp::NotEqualOrAbsent),
@@ -177,7 +180,7 @@ impl Router {
         };
         let target = match compare.target {
             Some(Target::Value(value)) => {
-                self.check_value(format_args!("compare[{i}].value"), value.len() as u64)?;
+                self.router.check_value(format_args!("compare[{i}].value"), value.len() as u64)?;
                 CompareTarget::Value(value)
             }
             Some(Target::Version(version)) => CompareTarget::Version(version),
@@ -199,18 +202,18 @@ impl Router {
             }
             let op = match operation.op {
                 Some(op::Op::Put(put)) => {
-                    self.check_key(format_args!("{list}[{i}].put.key"), &put.key)?;
+                    self.router.check_key(format_args!("{list}[{i}].put.key"), &put.key)?;
                     let bytes = put.value.len() as u64;
-                    self.check_value(format_args!("{list}[{i}].put.value"), bytes)?;
+                    self.router.check_value(format_args!("{list}[{i}].put.value"), bytes)?;
                     let lifetime = Lifetime { ttl_ms: put.ttl_ms, lease: put.lease, on_expiry: put.on_expiry };
                     self.put_op(format_args!("{list}[{i}].put"), put.key, put.value, lifetime)?
                 }
                 Some(op::Op::Get(get)) => {
-                    self.check_key(format_args!("{list}[{i}].get.key"), &get.key)?;
+                    self.router.check_key(format_args!("{list}[{i}].get.key"), &get.key)?;
                     Op::Get { key: get.key }
                 }
                 Some(op::Op::Delete(delete)) => {
-                    self.check_key(format_args!("{list}[{i}].delete.key"), &delete.key)?;
+                    self.router.check_key(format_args!("{list}[{i}].delete.key"), &delete.key)?;
                     Op::Delete { key: delete.key }
                 }
                 Some(op::Op::Range(range)) => {
@@ -257,7 +260,7 @@ impl Router {
                 op => op.keys().map_or(0, |(start, end)| start.len() + end.map_or(0, bytes::Bytes::len)),
             })
             .sum();
-        let max = self.config.limits.request_bytes_max;
+        let max = self.router.config.limits.request_bytes_max;
         if bytes as u64 > max {
             return Err(ApiError::new(
                 ErrorCode::ValueTooLarge,
@@ -287,8 +290,8 @@ mod tests {
         config.limits.page_items_max = page_items_max;
         let mut node = TestNode::new(config);
         node.set_leaders(1, 1);
-        let router = node.router.clone();
-        let txn = router.txn(Who::itself(), request);
+        let kv = node.services.kv.clone();
+        let txn = kv.txn(Who::itself(), request);
         tokio::pin!(txn);
         let (_, command) = node.first_proposal(txn.as_mut()).await;
         let command: Command = decode(&command).unwrap();
@@ -302,7 +305,7 @@ mod tests {
     async fn a_bound_that_is_too_long_for_the_log_is_not_proposed() {
         let mut node = TestNode::new(Config::default());
         node.set_leaders(1, 1);
-        let router = node.router.clone();
+        let kv = node.services.kv.clone();
         let range = |start_bytes: usize, end_bytes: usize| v1::TxnRequest {
             success: vec![v1::Op {
                 op: Some(v1::op::Op::Range(v1::op::Range {
@@ -315,14 +318,14 @@ mod tests {
         };
         let beyond = KEY_BYTES_MAX + 1;
         for request in [range(beyond, 0), range(0, beyond)] {
-            let result = poll!(pin!(router.txn(Who::itself(), request)));
+            let result = poll!(pin!(kv.txn(Who::itself(), request)));
             let Poll::Ready(Err(error)) = result else {
                 panic!("{result:?}");
             };
             assert_eq!(error.code, ErrorCode::KeyTooLarge);
             assert!(node.has_no_call());
         }
-        let longest = router.txn(Who::itself(), range(KEY_BYTES_MAX, KEY_BYTES_MAX));
+        let longest = kv.txn(Who::itself(), range(KEY_BYTES_MAX, KEY_BYTES_MAX));
         node.first_proposal(pin!(longest)).await;
     }
 

@@ -1,13 +1,12 @@
 //! Leases live in the first partition. Another one *adopts* a lease when one of its keys gets it, and ends those keys when the lease has ended (LEASE-6).
 
-use super::PROPOSAL_LIMIT;
 use super::expiry::{end_due, expiring};
-use crate::router::{Fresh, Part, Router, lease_unknown, unexpected_answer};
+use super::{LeaseService, PROPOSAL_LIMIT};
+use crate::auth::Fresh;
+use crate::router::{Part, unexpected_answer};
 use bytes::Bytes;
-use mareedb_api::keys::next_key;
 use mareedb_api::{ApiError, ErrorCode};
-use mareedb_ipc::wire::lasting::command::{Op, OpResult, Txn};
-use mareedb_ipc::wire::lasting::expiry::Life;
+use mareedb_ipc::wire::lasting::command::{Op, OpResult};
 use mareedb_ipc::wire::lasting::inquiry::{Answer, Question};
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -27,44 +26,7 @@ struct Pass {
     missing_before: BTreeSet<u64>,
 }
 
-/// The leases that a transaction gives to keys.
-pub(crate) fn leases_of(txn: &Txn) -> BTreeSet<u64> {
-    let life = |op: &Op| match op {
-        Op::PutExpiring { life, .. } => Some(*life),
-        Op::Take(take) => take.to.as_ref()?.life,
-        _ => None,
-    };
-    txn.ops()
-        .filter_map(life)
-        .filter_map(|life| if let Life::Lease(lease) = life { Some(lease) } else { None })
-        .collect()
-}
-
-impl Router {
-    /// Has the partition of a key adopt the leases of a transaction that still live. Returns whether there was one.
-    pub(crate) async fn adopt_leases(&self, key: &Bytes, txn: &Txn, deadline: Instant) -> Result<bool, ApiError> {
-        let mut has_adopted = false;
-        for lease in leases_of(txn).into_iter().filter(|_| !self.part_of(key).is_first()) {
-            if self
-                .leases_from(lease, 1, Fresh::Linearizable, deadline)
-                .await?
-                .pop()
-                .is_some_and(|first| first.id == lease)
-            {
-                let adopt =
-                    |part: Part| async move { self.write_in(&part, "grant", Op::AdoptLease { lease }, deadline).await };
-                self.in_each(&[(key.clone(), next_key(key))], deadline, adopt).await.map_err(|error| {
-                    match error.code {
-                        ErrorCode::NotFound => lease_unknown(lease),
-                        _ => crate::service::kv::as_read_error(error),
-                    }
-                })?;
-                has_adopted = true;
-            }
-        }
-        Ok(has_adopted)
-    }
-
+impl LeaseService {
     async fn leases_in(
         &self,
         part: &Part,
@@ -72,7 +34,7 @@ impl Router {
         fresh: Fresh,
         deadline: Instant,
     ) -> Result<Vec<u64>, ApiError> {
-        match self.inquire_in(part, Question::Leases { from, limit }, fresh, deadline).await? {
+        match self.router.inquire_in(part, Question::Leases { from, limit }, fresh, deadline).await? {
             Answer::Leases(leases) => Ok(leases.iter().map(|lease| lease.id).collect()),
             _ => Err(unexpected_answer()),
         }
@@ -82,8 +44,8 @@ impl Router {
     pub(super) async fn revoke_adopted(&self, lease: u64, by: &str, deadline: Instant) -> Result<(), ApiError> {
         let revoke = |part: Part| async move {
             if self.leases_in(&part, (lease, 1), Fresh::Linearizable, deadline).await? == [lease] {
-                match self.write_in_for(by, &part, "revoke", Op::Revoke { lease }, deadline).await {
-                    Ok(Some(OpResult::End { more: true })) => end_due(self, &part).await,
+                match self.router.write_in_for(by, &part, "revoke", Op::Revoke { lease }, deadline).await {
+                    Ok(Some(OpResult::End { more: true })) => end_due(&self.router, &part).await,
                     // Its leader was quicker.
                     Err(error) if error.code != ErrorCode::NotFound => return Err(error),
                     _ => {}
@@ -91,7 +53,7 @@ impl Router {
             }
             Ok(())
         };
-        self.in_each(&[Default::default()], deadline, revoke).await.map(drop)
+        self.router.in_each(&[Default::default()], deadline, revoke).await.map(drop)
     }
 
     /// The first keys of a lease in all partitions, and whether there are more.
@@ -101,12 +63,12 @@ impl Router {
         fresh: Fresh,
         deadline: Instant,
     ) -> Result<(Vec<Bytes>, bool), ApiError> {
-        let limit = self.page_items(0);
+        let limit = self.router.page_items(0);
         let ask = |part: Part| async move {
-            self.inquire_in(&part, Question::LeaseKeys { lease, limit }, fresh, deadline).await
+            self.router.inquire_in(&part, Question::LeaseKeys { lease, limit }, fresh, deadline).await
         };
         let mut all = Vec::new();
-        for answer in self.in_each(&[Default::default()], deadline, ask).await? {
+        for answer in self.router.in_each(&[Default::default()], deadline, ask).await? {
             let Answer::LeaseKeys(keys, more) = answer else {
                 return Err(unexpected_answer());
             };
@@ -129,7 +91,7 @@ impl Router {
                 return Ok(());
             };
             if leases.iter().any(|id| pass.living.binary_search(id).is_err()) {
-                let living = self.leases_from(*first, PAGE, Fresh::Linearizable, deadline).await?;
+                let living = self.router.leases_from(*first, PAGE, Fresh::Linearizable, deadline).await?;
                 pass.living = living.iter().map(|lease| lease.id).collect();
             }
             // Either page may have been cut.
@@ -138,8 +100,8 @@ impl Router {
             pass.missing.extend(&leases);
             leases.retain(|id| pass.missing_before.contains(id));
             if !leases.is_empty() {
-                self.write_in(part, "expire", Op::ExpireLeases { leases }, deadline).await?;
-                end_due(self, part).await;
+                self.router.write_in(part, "expire", Op::ExpireLeases { leases }, deadline).await?;
+                end_due(&self.router, part).await;
             }
             from = last + 1;
         }
@@ -147,16 +109,16 @@ impl Router {
 }
 
 /// Looks after the adopted leases of the partitions that this node leads, for ever.
-pub(super) async fn end_with_their_leases(router: &Router, interval: Duration) {
+pub(super) async fn end_with_their_leases(service: &LeaseService, interval: Duration) {
     let mut pass = Pass::default();
     loop {
         let began = Instant::now();
         pass = Pass { missing_before: pass.missing, ..Pass::default() };
-        let all = if router.is_partitioned() { expiring(router).await } else { Vec::new() };
+        let all = if service.router.is_partitioned() { expiring(&service.router).await } else { Vec::new() };
         for (part, status) in all {
             if status.leases > 0
                 && !part.is_first()
-                && let Err(error) = router.expire_adopted(&part, &mut pass).await
+                && let Err(error) = service.expire_adopted(&part, &mut pass).await
             {
                 tracing::debug!(group = %part.group, why = error.message, "its leases are not looked at");
             }

@@ -1,6 +1,6 @@
 //! Proposes the end of what is due, in the partitions that this node leads.
 
-use super::{PROPOSAL_LIMIT, adopted};
+use super::{LeaseService, PROPOSAL_LIMIT, adopted};
 use crate::router::{Part, Router};
 use futures::future::join_all;
 use mareedb_ipc::wire::lasting::command::{Op, OpResult, WATCH_LEVEL};
@@ -57,8 +57,8 @@ pub(super) async fn end_due(router: &Router, part: &Part) {
 
 /// Proposes `EndDue` when it is time, for ever. This only says when to look: the state machine decides what ends, so a leader that hangs or was
 /// replaced ends nothing early (LEASE-1).
-pub(crate) async fn end_what_is_due(router: Arc<Router>) {
-    tokio::join!(biased; look_for_ever(&router), adopted::end_with_their_leases(&router, LOOK_INTERVAL));
+pub(crate) async fn end_what_is_due(service: Arc<LeaseService>) {
+    tokio::join!(biased; look_for_ever(&service.router), adopted::end_with_their_leases(&service, LOOK_INTERVAL));
 }
 
 /// When the last entry of a partition was written, which this node may have noticed only at its next look.

@@ -1,20 +1,20 @@
 //! Leases: grants, renewals, revocations, looks. All that counts is in the log (ADR 41).
 
-pub(crate) mod adopted;
+mod adopted;
 mod expiry;
 mod renewal_check;
 
 pub(crate) use expiry::end_what_is_due;
-pub(crate) use renewal_check::CheckedLeases;
 
-use crate::auth::{Keys, Need, Who};
+use crate::auth::{Fresh, Keys, Need, Who};
 use crate::limits::admission::Kind;
 use crate::router::leases::LeaseUse;
-use crate::router::{Fresh, Router, lease_unknown, unexpected_answer};
+use crate::router::{Router, lease_unknown, unexpected_answer};
+use crate::service::kv::KvService;
 use crate::service::kv::convert::check_ttl;
 use mareedb_api::{ApiError, ErrorCode, v1};
 use mareedb_ipc::wire::lasting::command::{Op, OpResult, Txn};
-use mareedb_ipc::wire::lasting::inquiry::{Answer, LeaseStatus, Question};
+use mareedb_ipc::wire::lasting::inquiry::LeaseStatus;
 use parking_lot::Mutex;
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -39,11 +39,11 @@ type Renewal = (u64, oneshot::Sender<Result<u64, ApiError>>);
 pub(crate) struct Renewals(Mutex<Option<VecDeque<Renewal>>>);
 
 /// Proposes renewals until none waits.
-async fn propose_renewals(router: Arc<Router>) {
+async fn propose_renewals(service: Arc<LeaseService>) {
     loop {
         let began = Instant::now();
         let (leases, clients): (Vec<_>, Vec<_>) = {
-            let mut waiting = router.renewals.0.lock();
+            let mut waiting = service.renewals.0.lock();
             let queue = waiting.get_or_insert_default();
             queue.retain(|(_, client)| !client.is_closed());
             if queue.is_empty() {
@@ -53,7 +53,8 @@ async fn propose_renewals(router: Arc<Router>) {
             queue.drain(..queue.len().min(RENEW_AT_ONCE)).unzip()
         };
         // LEASE-3: the answer is the outcome of an entry that is younger than the request.
-        let done = router
+        let done = service
+            .router
             .write(Who::itself(), "renew", Txn::from(Op::Renew { leases }), None, None, began + PROPOSAL_LIMIT)
             .await;
         let ttls_ms = done.and_then(|mut done| match done.results.pop() {
@@ -72,18 +73,31 @@ fn to_lease(lease: &LeaseStatus) -> v1::Lease {
     v1::Lease { lease: lease.id, ttl_ms: lease.ttl_ms, expires_unix_ms: lease.unix_ms, ..v1::Lease::default() }
 }
 
-impl Router {
+/// Grants, renews, revokes and expires leases.
+pub(crate) struct LeaseService {
+    router: Arc<Router>,
+    kv: Arc<KvService>,
+    /// Renewals of leases that wait for their entry.
+    renewals: Renewals,
+}
+
+impl LeaseService {
+    pub(super) fn new(router: Arc<Router>, kv: Arc<KvService>) -> Arc<LeaseService> {
+        Arc::new(LeaseService { router, kv, renewals: Renewals::default() })
+    }
+
     /// Makes a lease.
     pub(crate) async fn grant(&self, who: &Who, request: v1::GrantRequest) -> Result<v1::Lease, ApiError> {
-        let (ttl_ms, deadline) = (request.ttl_ms, self.deadline(request.timeout_ms)?);
+        let (ttl_ms, deadline) = (request.ttl_ms, self.router.deadline(request.timeout_ms)?);
         check_ttl(format_args!("the lease"), ttl_ms)?;
-        let (lease, _) = self.write_one(who, "grant", Op::Grant { ttl_ms }, &request.idempotency_key, deadline).await?;
+        let (lease, _) =
+            self.kv.write_one(who, "grant", Op::Grant { ttl_ms }, &request.idempotency_key, deadline).await?;
         Ok(v1::Lease { lease, ttl_ms, ..v1::Lease::default() })
     }
 
     /// Gives a lease its whole TTL again.
     pub(crate) async fn renew(self: &Arc<Self>, who: &Who, request: v1::LeaseRequest) -> Result<v1::Lease, ApiError> {
-        let (lease, deadline) = (request.lease, self.deadline(request.timeout_ms)?);
+        let (lease, deadline) = (request.lease, self.router.deadline(request.timeout_ms)?);
         // To renew twice does no harm.
         let unknown = ApiError::new(
             ErrorCode::OutcomeUnknown,
@@ -95,7 +109,7 @@ impl Router {
             self.allow_renewal(who, lease, deadline).await?;
             let (client, answer) = oneshot::channel();
             match &mut *self.renewals.0.lock() {
-                Some(queue) if queue.len() >= RENEWALS_MAX => return Err(self.overloaded()),
+                Some(queue) if queue.len() >= RENEWALS_MAX => return Err(self.router.overloaded()),
                 Some(queue) => queue.push_back((lease, client)),
                 idle => {
                     *idle = Some(VecDeque::from([(lease, client)]));
@@ -117,51 +131,38 @@ impl Router {
 
     /// Ends a lease with its keys.
     pub(crate) async fn revoke(&self, who: &Who, request: v1::LeaseRequest) -> Result<v1::RevokeResponse, ApiError> {
-        let deadline = self.deadline(request.timeout_ms)?;
-        let grant = self.allow_lease(who, request.lease, LeaseUse::Revoke, deadline).await?;
-        let entry = self.audit_revocation(who, &grant, request.lease, deadline).await?;
+        let deadline = self.router.deadline(request.timeout_ms)?;
+        let grant = self.router.allow_lease(who, request.lease, LeaseUse::Revoke, deadline).await?;
+        let entry = self.router.audit_revocation(who, &grant, request.lease, deadline).await?;
         let op = Op::Revoke { lease: request.lease };
-        let done = self.write_one(who, "revoke", op, &request.idempotency_key, deadline).await;
+        let done = self.kv.write_one(who, "revoke", op, &request.idempotency_key, deadline).await;
         if let Some(mut entry) = entry {
             entry.end(done.as_ref().map(|(revision, _)| *revision));
         }
         let (revision, mut result) = done?;
         // The lease has ended. If this fails, the leader ends the rest of its keys.
         while let Some(OpResult::End { more: true }) = result {
-            let done = self.write_one(Who::itself(), "revoke", Op::EndDue, "", deadline).await;
+            let done = self.kv.write_one(Who::itself(), "revoke", Op::EndDue, "", deadline).await;
             result = done.ok().and_then(|(_, result)| result);
         }
-        if self.is_partitioned() {
+        if self.router.is_partitioned() {
             // If this fails, their leaders do it.
             let _ = self.revoke_adopted(request.lease, &grant.user, deadline).await;
         }
         Ok(v1::RevokeResponse { revision })
     }
 
-    pub(crate) async fn leases_from(
-        &self,
-        from: u64,
-        limit: u32,
-        fresh: Fresh,
-        deadline: Instant,
-    ) -> Result<Vec<LeaseStatus>, ApiError> {
-        match self.inquire(Question::Leases { from, limit }, fresh, deadline).await? {
-            Answer::Leases(leases) => Ok(leases),
-            _ => Err(unexpected_answer()),
-        }
-    }
-
     /// A lease that has not begun to end, as the first partition has it.
     pub(crate) async fn living_lease(&self, lease: u64, deadline: Instant) -> Result<LeaseStatus, ApiError> {
-        let first = self.leases_from(lease, 1, Fresh::Linearizable, deadline).await?.pop();
+        let first = self.router.leases_from(lease, 1, Fresh::Linearizable, deadline).await?.pop();
         first.filter(|first| first.id == lease).ok_or_else(|| lease_unknown(lease))
     }
 
     /// Reads a lease with its keys.
     pub(crate) async fn look_at_lease(&self, who: &Who, request: v1::LeaseRequest) -> Result<v1::Lease, ApiError> {
-        let (lease, deadline) = (request.lease, self.deadline(request.timeout_ms)?);
-        let grant = self.allow_lease(who, lease, LeaseUse::Look, deadline).await?;
-        let _slot = self.admit(Kind::Other)?;
+        let (lease, deadline) = (request.lease, self.router.deadline(request.timeout_ms)?);
+        let grant = self.router.allow_lease(who, lease, LeaseUse::Look, deadline).await?;
+        let _slot = self.router.admit(Kind::Other)?;
         let status = self.living_lease(lease, deadline).await?;
         let (mut keys, more) = self.keys_of_lease(lease, Fresh::Linearizable, deadline).await?;
         keys.retain(|key| grant.reads(Keys::One(key)));
@@ -174,15 +175,21 @@ impl Router {
         who: &Who,
         request: v1::ListLeasesRequest,
     ) -> Result<v1::ListLeasesResponse, ApiError> {
-        let deadline = self.deadline(request.timeout_ms)?;
-        let grant = self.allow_keys(who, "leases", Need::AnyKey, Fresh::Linearizable, deadline).await?;
-        let _slot = self.admit(Kind::Other)?;
+        let deadline = self.router.deadline(request.timeout_ms)?;
+        let grant = self.router.allow_keys(who, "leases", Need::AnyKey, Fresh::Linearizable, deadline).await?;
+        let _slot = self.router.admit(Kind::Other)?;
         let is_shown = |lease: &LeaseStatus| lease.by == grant.user || grant.reads(Keys::Prefix(b""));
         let mut after = request.after;
         // An empty page is the last one.
         let leases = loop {
             let mut page = self
-                .leases_from(after.saturating_add(1), self.page_items(request.limit), Fresh::Linearizable, deadline)
+                .router
+                .leases_from(
+                    after.saturating_add(1),
+                    self.router.page_items(request.limit),
+                    Fresh::Linearizable,
+                    deadline,
+                )
                 .await?;
             let Some(last) = page.last() else { break page };
             after = last.id;

@@ -3,6 +3,7 @@
 use super::{formed_view, group_of};
 use crate::router::Router;
 use crate::service::cluster::no_member;
+use crate::view::is_quarantined;
 use futures::{StreamExt, TryStreamExt, stream};
 use mareedb_api::{ApiError, ErrorCode, v1};
 use mareedb_ipc::wire::lasting::tamperlock::{Order, RebuildOrder};
@@ -123,12 +124,6 @@ fn has_copy(chain: &ChainView, node: NodeId) -> bool {
 fn groups_where(chains: &[ChainView], holds: impl Fn(&ChainView) -> bool) -> Vec<GroupId> {
     let chains = chains.iter().filter(|chain| holds(chain));
     chains.map(|chain| chain.group).collect()
-}
-
-/// Whether a node's copy is in quarantine, as it has told last.
-pub(crate) fn is_quarantined(chain: &ChainView, node: NodeId) -> bool {
-    let mut replicas = chain.replicas.iter();
-    replicas.any(|replica| replica.node == node && replica.standing.quarantine.is_some())
 }
 
 fn differs(chain: &ChainView, node: NodeId) -> bool {

@@ -7,16 +7,15 @@ mod proofs;
 mod signed_notes;
 mod status;
 
-pub(crate) use admin::{is_quarantined, rebuild, release, seal};
+pub(crate) use admin::{rebuild, release, seal};
 pub(crate) use proofs::{checkpoint, consistency, proof, receipt, tile};
 pub(crate) use signed_notes::verifier_key;
 pub(crate) use status::{chains, status};
 
 use crate::router::Router;
-use crate::text::bounded;
 use mareedb_api::{ApiError, ErrorCode};
 use mareedb_ipc::wire::view::ClusterView;
-use mareedb_ipc::wire::{FIRST_DATA_GROUP, GroupId, NodeId};
+use mareedb_ipc::wire::{FIRST_DATA_GROUP, GroupId};
 use std::sync::Arc;
 
 /// The view of a node that knows its cluster.
@@ -37,15 +36,6 @@ fn group_of(view: &ClusterView, number: Option<u64>) -> Result<GroupId, ApiError
         ApiError::new(ErrorCode::NotFound, format!("there is no group {number}"))
             .with_remedy("Group 0 has the members, and the others have the keys: maree-db-cli partition list.")
     })
-}
-
-/// The name of a node, also of one that has left.
-pub(crate) fn node_name(view: &ClusterView, node: NodeId) -> String {
-    match view.member(node) {
-        Some(member) => bounded(&member.name),
-        None if view.me.id == Some(node) => view.me.name.clone(),
-        None => node.to_string(),
-    }
 }
 
 #[cfg(test)]

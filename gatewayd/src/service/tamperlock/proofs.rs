@@ -1,7 +1,8 @@
 //! What a client needs to check the history: checkpoints, receipts, proofs and tiles.
 
 use super::{formed_view, group_of, signed_notes};
-use crate::router::{Fresh, Part, Router};
+use crate::auth::Fresh;
+use crate::router::{Part, Router};
 use bytes::{BufMut, Bytes};
 use mareedb_api::keys::next_key;
 use mareedb_api::{ApiError, ErrorCode, v1};

@@ -1,6 +1,6 @@
 //! Heads and their signatures as signed notes, which tools of transparency logs read.
 
-use super::node_name;
+use crate::view::node_name;
 use mareedb_api::v1;
 use mareedb_ipc::wire::lasting::tamperlock::{Head, SignedHead};
 use mareedb_ipc::wire::tamperlock::Cosigned;

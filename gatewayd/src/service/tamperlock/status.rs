@@ -1,10 +1,10 @@
 //! The status document, from what consensusd reports. Texts that other nodes have told are bounded here, for all who show them.
 
-use super::node_name;
 use super::signed_notes::{Origins, signed_by_one, verifier_key};
 use crate::diagnostics;
 use crate::router::Router;
 use crate::text::{bounded, bytes};
+use crate::view::node_name;
 use bytes::Bytes;
 use mareedb_api::values::{DifferenceKind, GroupKind};
 use mareedb_api::{ApiError, SCHEMA_VERSION, v1, values};

@@ -13,7 +13,7 @@ use mareedb_ipc::wire::lasting::command::{Command, Outcome};
 use mareedb_ipc::wire::lasting::forwarded::ConsensusError;
 use mareedb_ipc::wire::lasting::tamperlock::*;
 use mareedb_ipc::wire::tamperlock::*;
-use mareedb_ipc::wire::{META_GROUP, ReplicaId, Revision, decode};
+use mareedb_ipc::wire::{META_GROUP, NodeId, ReplicaId, Revision, decode};
 use mareedb_trust::leaf::LEAF_BYTES;
 use std::fmt::Debug;
 use std::pin::{Pin, pin};
@@ -273,14 +273,15 @@ async fn a_node_in_quarantine_is_not_ready_and_refuses_stale_reads_at_once() {
         consistency: consistency.into(),
         ..v1::GetRequest::default()
     };
-    let stale = poll!(pin!(router.get(Who::itself(), get(v1::Consistency::Stale))));
+    let kv = node.services.kv.clone();
+    let stale = poll!(pin!(kv.get(Who::itself(), get(v1::Consistency::Stale))));
     let std::task::Poll::Ready(Err(refused)) = stale else {
         panic!("{stale:?}");
     };
     assert_eq!((refused.code, &*refused.message), (ErrorCode::NotReady, why));
     assert!(refused.remedy.contains("tamperlock status"), "{refused:?}");
     // The leader is asked as ever.
-    let linearizable = pin!(router.get(Who::itself(), get(v1::Consistency::Linearizable)));
+    let linearizable = pin!(kv.get(Who::itself(), get(v1::Consistency::Linearizable)));
     answer_read_index(&mut node, linearizable, 1).await;
 }
 
@@ -288,29 +289,29 @@ async fn a_node_in_quarantine_is_not_ready_and_refuses_stale_reads_at_once() {
 async fn leadership_is_not_handed_to_a_node_in_quarantine() {
     let mut data = sound(FIRST_DATA_GROUP);
     quarantine(&mut data, 3, QuarantineCause::Ordered, Healing::Waiting("a moment".into()));
-    let (_node, router) = node_with(vec![data]);
-    let refused = router.transfer_to("node3", later()).await.unwrap_err();
+    let (node, _) = node_with(vec![data]);
+    let refused = node.services.cluster.transfer_to("node3", later()).await.unwrap_err();
     assert_eq!(refused.code, ErrorCode::PreconditionFailed);
 }
 
 #[tokio::test]
 async fn the_last_sound_copy_is_not_drained_and_hands_over_to_nobody() {
-    let (mut node, router) = sound_node();
+    let (mut node, _) = sound_node();
     let mut view = view(1, 1);
     for group in &mut view.groups {
         group.replicas = [1, 2, 3].map(|id| (ReplicaId(id), NodeId(id), true)).into();
     }
     node.consensus_sends(&FromConsensus::View(Box::new(view)));
-    router.drain("node1", true, true, later()).await.unwrap();
+    node.services.cluster.drain("node1", true, true, later()).await.unwrap();
     let mut data = sound(FIRST_DATA_GROUP);
     for node in [2, 3] {
         let waits = Healing::Waiting("a moment".into());
         quarantine(&mut data, node, QuarantineCause::Ordered, waits);
     }
     node.consensus_sends(&FromConsensus::Chains(vec![data]));
-    let refused = router.transfer_to("", later()).await.unwrap_err();
+    let refused = node.services.cluster.transfer_to("", later()).await.unwrap_err();
     assert_eq!(refused.code, ErrorCode::PreconditionFailed);
-    let refused = router.drain("node1", true, true, later()).await.unwrap_err();
+    let refused = node.services.cluster.drain("node1", true, true, later()).await.unwrap_err();
     assert_eq!(refused.code, ErrorCode::PreconditionFailed);
 }
 

@@ -1,8 +1,8 @@
 //! Pages for watches that are behind the shared buffer. When a node dies, thousands come to the next one at once: so those that wait share a read.
 
 use super::watchers::Wish;
-use super::{ENOUGH_BYTES, RANGES_BYTES_MAX, RANGES_MAX};
-use crate::router::{Router, about_to_stop};
+use super::{ENOUGH_BYTES, RANGES_BYTES_MAX, RANGES_MAX, WatchService};
+use crate::router::about_to_stop;
 use mareedb_api::ApiError;
 use mareedb_ipc::wire::Revision;
 use mareedb_ipc::wire::lasting::inquiry::{ChangesPage, ChangesQuestion, Detail, Filter, Position};
@@ -86,24 +86,24 @@ fn question(all: &[&Wanted]) -> ChangesQuestion {
 
 impl Behind {
     /// The next page of a watch. Other tasks read it: the stream of a client that does not read is not polled, and would hold up the rest.
-    pub(super) async fn page(router: &Arc<Router>, wanted: Wanted) -> Result<ChangesPage, ApiError> {
+    pub(super) async fn page(service: &Arc<WatchService>, wanted: Wanted) -> Result<ChangesPage, ApiError> {
         // In the watch's own task: the two that read are for all watches.
         loop {
-            let deadline = router.deadline(0)?;
-            while let Err(error) = router.check_leaders(wanted.wish.filter.ranges()) {
+            let deadline = service.router.deadline(0)?;
+            while let Err(error) = service.router.check_leaders(wanted.wish.filter.ranges()) {
                 if Instant::now() >= deadline {
                     return Err(error);
                 }
                 // A new leader comes with a new view.
-                router.wait_to_retry(Duration::from_secs(1), deadline).await;
+                service.router.wait_to_retry(Duration::from_secs(1), deadline).await;
             }
             let (answer, answered) = oneshot::channel();
             {
-                let (waiting, tasks) = &mut *router.feeds.behind.0.lock();
+                let (waiting, tasks) = &mut *service.feeds.behind.0.lock();
                 waiting.push_back((wanted.clone(), answer));
                 if *tasks < READS_MAX {
                     *tasks += 1;
-                    tokio::spawn(serve(router.clone()));
+                    tokio::spawn(serve(service.clone()));
                 }
             }
             match answered.await.map_err(|_| about_to_stop())? {
@@ -150,10 +150,10 @@ impl Behind {
 }
 
 /// Reads pages until nobody waits.
-async fn serve(router: Arc<Router>) {
-    let read = async |question| router.changes(question, router.deadline(0)?).await;
+async fn serve(service: Arc<WatchService>) {
+    let read = async |question| service.changes(question, service.router.deadline(0)?).await;
     let (behind, has_leaders) =
-        (&router.feeds.behind, |it: &Wanted| router.check_leaders(it.wish.filter.ranges()).is_ok());
+        (&service.feeds.behind, |it: &Wanted| service.router.check_leaders(it.wish.filter.ranges()).is_ok());
     while let Some(((first, answer), others)) = behind.take() {
         let all: Vec<&Wanted> = [&first].into_iter().chain(others.iter().map(|it| &it.0)).collect();
         // A partition may have lost its leader while they waited. All at once: a turn for each would keep this thread for seconds.
@@ -166,7 +166,7 @@ async fn serve(router: Arc<Router>) {
         }
         // An error may hold for some of them only. Ranges of several partitions need the leaders of all.
         let union = Some(question(&all))
-            .filter(|union| !others.is_empty() && router.check_leaders(union.filter.ranges()).is_ok());
+            .filter(|union| !others.is_empty() && service.router.check_leaders(union.filter.ranges()).is_ok());
         let shared = match union {
             Some(union) => read(union).await.ok().map(Arc::new),
             None => None,

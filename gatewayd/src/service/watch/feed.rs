@@ -1,13 +1,15 @@
 //! A feed: while anybody watches a partition, one call waits at a reader for all. It gets the keys that have changed; the items are read only of those that
 //! somebody wants.
 
+use super::WatchService;
 use super::catch_up::Behind;
 use super::limits::Usage;
 use super::pages::Aged;
 use super::sources::Sources;
 use super::watchers::{BUFFER_BYTES, Watchers, Wish};
+use crate::auth::Fresh;
 use crate::limits::shutdown::Phase;
-use crate::router::{Fresh, Router, about_to_stop, inquiry_error};
+use crate::router::{about_to_stop, inquiry_error};
 use bytes::Bytes;
 use mareedb_api::ApiError;
 use mareedb_api::keys::next_key;
@@ -69,20 +71,20 @@ impl Feeds {
     /// Adds a watch for the changes after `from`. All its partitions have reached `newest`, and are at most `age` old.
     /// Returns its feed, and its id there.
     pub(super) fn add(
-        router: &Arc<Router>,
+        service: &Arc<WatchService>,
         wish: Arc<Wish>,
         from: Revision,
         wake: Arc<Notify>,
         (newest, age): (Revision, Duration),
     ) -> Result<(Arc<Feed>, u64), ApiError> {
-        let parts = router.parts_of(wish.filter.ranges());
+        let parts = service.router.parts_of(wish.filter.ranges());
         let ranges = match &parts[..] {
             [part] => vec![(part.range.start.clone(), part.range.end.clone())],
             _ => wish.filter.ranges().to_vec(),
         };
-        let rebuild = Some(router.feeds.sources.lock().found_wrong());
-        let mut running = router.feeds.running.lock();
-        if router.shutdown.has_begun() {
+        let rebuild = Some(service.feeds.sources.lock().found_wrong());
+        let mut running = service.feeds.running.lock();
+        if service.router.shutdown.has_begun() {
             return Err(about_to_stop());
         }
         let feed = running.entry(ranges.clone()).or_insert_with(|| {
@@ -93,7 +95,7 @@ impl Feeds {
             });
             feed.watchers.lock().begin(newest, rebuild);
             feed.watchers.lock().set_stale(age > STALE_AFTER);
-            tokio::spawn(run(router.clone(), feed.clone(), parts.len(), age));
+            tokio::spawn(run(service.clone(), feed.clone(), parts.len(), age));
             feed
         });
         let mut watchers = feed.watchers.lock();
@@ -103,21 +105,21 @@ impl Feeds {
 }
 
 /// Feeds the watches until there is none, and ends them when the node stops. `parts`: how many partitions the feed has at first.
-async fn run(router: Arc<Router>, feed: Arc<Feed>, parts: usize, age: Duration) {
-    let mut phase = router.shutdown.watch();
+async fn run(service: Arc<WatchService>, feed: Arc<Feed>, parts: usize, age: Duration) {
+    let mut phase = service.router.shutdown.watch();
     tokio::select! {
-        () = read_for(&router, &feed, parts, age) => {}
+        () = read_for(&service, &feed, parts, age) => {}
         () = async { drop(phase.wait_for(|phase| *phase > Phase::Running).await) } => feed.watchers.lock().end_all(&about_to_stop()),
     }
 }
 
-async fn read_for(router: &Router, feed: &Feed, parts: usize, age: Duration) {
+async fn read_for(service: &WatchService, feed: &Feed, parts: usize, age: Duration) {
     // How old the replicas were, and when that was.
     let mut known = (age, Instant::now());
     loop {
-        let is_split = parts == 1 && router.parts_of(feed.filter.ranges()).len() > 1;
+        let is_split = parts == 1 && service.router.parts_of(feed.filter.ranges()).len() > 1;
         let after = {
-            let mut running = router.feeds.running.lock();
+            let mut running = service.feeds.running.lock();
             let mut watchers = feed.watchers.lock();
             let is_unused = watchers.len() == 0;
             if (is_unused || is_split) && !feed.is_outdated.swap(true, Ordering::Relaxed) {
@@ -127,18 +129,18 @@ async fn read_for(router: &Router, feed: &Feed, parts: usize, age: Duration) {
             if is_unused {
                 return;
             }
-            if router.is_shut_out() {
+            if service.router.is_shut_out() {
                 // No change will ever come. The error is retryable, so clients continue at another node.
-                watchers.end_all(&router.not_ready());
+                watchers.end_all(&service.router.not_ready());
             }
             // A watch without changes must not look up to date if it is not.
             watchers.set_stale(known.0 + known.1.elapsed() > STALE_AFTER);
             watchers.published()
         };
-        let error = match read_index(router, feed, after).await {
+        let error = match read_index(service, feed, after).await {
             Ok((page, age)) => {
                 known = age.map_or(known, |age| (age, Instant::now()));
-                publish(router, feed, page).await;
+                publish(service, feed, page).await;
                 continue;
             }
             Err(error) => error,
@@ -148,14 +150,16 @@ async fn read_for(router: &Router, feed: &Feed, parts: usize, age: Duration) {
             InquiryError::Read(ReadError::Compacted { .. }) => {
                 let (ranges, until) = (feed.filter.ranges(), Instant::now() + WAIT);
                 if let Ok(Some(newest)) =
-                    router.clocks(ranges, Fresh::Local, until).await.map(|clocks| clocks.into_iter().max())
+                    service.router.clocks(ranges, Fresh::Local, until).await.map(|clocks| clocks.into_iter().max())
                 {
                     feed.watchers.lock().skip_to(newest);
                 }
             }
             InquiryError::Read(ReadError::Restoring) => feed.watchers.lock().end_all(&inquiry_error(error)),
             // A replica that has moved is found on another node.
-            InquiryError::Read(ReadError::NoReplica(_)) if router.view().is_none_or(|view| view.refused.is_some()) => {
+            InquiryError::Read(ReadError::NoReplica(_))
+                if service.router.view().is_none_or(|view| view.refused.is_some()) =>
+            {
                 feed.watchers.lock().end_all(&inquiry_error(error));
             }
             _ => {}
@@ -165,7 +169,7 @@ async fn read_for(router: &Router, feed: &Feed, parts: usize, age: Duration) {
 }
 
 /// Waits for the next changes, and reads whole revisions of them without their items.
-async fn read_index(router: &Router, feed: &Feed, after: Revision) -> Result<Aged, InquiryError> {
+async fn read_index(service: &WatchService, feed: &Feed, after: Revision) -> Result<Aged, InquiryError> {
     let (mut after, mut changes) = (Position::after(after), Vec::new());
     loop {
         let question = ChangesQuestion {
@@ -175,7 +179,7 @@ async fn read_index(router: &Router, feed: &Feed, after: Revision) -> Result<Age
             detail: Detail::Index,
             enough_bytes: INDEX_BYTES,
         };
-        let (mut page, age) = router.try_changes(&question, true, Instant::now() + WAIT).await?;
+        let (mut page, age) = service.try_changes(&question, true, Instant::now() + WAIT).await?;
         changes.append(&mut page.changes);
         if page.upto.key.is_none() {
             return Ok((ChangesPage { changes, ..page }, age));
@@ -185,14 +189,14 @@ async fn read_index(router: &Router, feed: &Feed, after: Revision) -> Result<Age
 }
 
 /// Reads the items of the changes that somebody wants, and gives them to the watches.
-async fn publish(router: &Router, feed: &Feed, index: ChangesPage) {
+async fn publish(service: &WatchService, feed: &Feed, index: ChangesPage) {
     let (mut wanted, upto) = (index.changes, index.upto.revision);
     let previous = {
         let mut watchers = feed.watchers.lock();
         watchers.check_rebuild(index.rebuild);
         watchers.keep_wanted(&mut wanted, upto)
     };
-    let (read, read_upto) = read_items(router, &wanted, previous).await;
+    let (read, read_upto) = read_items(service, &wanted, previous).await;
     let unread = &wanted[wanted.partition_point(|change| change.revision <= read_upto)..];
     let wakes = {
         let mut watchers = feed.watchers.lock();
@@ -206,7 +210,7 @@ async fn publish(router: &Router, feed: &Feed, index: ChangesPage) {
 }
 
 /// Reads the items of the first revisions among these changes, so many as the buffer takes. Returns them, and up to which revision they go.
-async fn read_items(router: &Router, wanted: &[Change], previous: bool) -> (Vec<Change>, Revision) {
+async fn read_items(service: &WatchService, wanted: &[Change], previous: bool) -> (Vec<Change>, Revision) {
     let (Some(first), Some(last)) = (wanted.first(), wanted.last()) else {
         return (Vec::new(), Revision(0));
     };
@@ -223,7 +227,7 @@ async fn read_items(router: &Router, wanted: &[Change], previous: bool) -> (Vec<
             enough_bytes: u32::MAX,
         };
         // After an error each watch reads for itself, and is told what stays wrong.
-        let Some(page) = router.changes(question, deadline).await.ok().filter(|page| page.upto != after) else {
+        let Some(page) = service.changes(question, deadline).await.ok().filter(|page| page.upto != after) else {
             break;
         };
         bytes += page.changes.iter().map(Change::bytes).sum::<usize>();

@@ -1,6 +1,6 @@
 //! Limits the number of a node's watches, and the memory of their ranges.
 
-use crate::router::Router;
+use super::WatchService;
 use mareedb_api::{ApiError, ErrorCode};
 use mareedb_ipc::wire::lasting::inquiry::Filter;
 use std::sync::Arc;
@@ -21,19 +21,19 @@ pub(super) struct Usage {
 
 /// The place of one watch within the limits, until this is dropped.
 pub(super) struct Reservation {
-    router: Arc<Router>,
+    service: Arc<WatchService>,
     ranges_bytes: u64,
 }
 
 impl Reservation {
     /// # Errors
     /// OVERLOADED: a limit is reached.
-    pub(super) fn take(router: &Arc<Router>, filter: &Filter) -> Result<Reservation, ApiError> {
+    pub(super) fn take(service: &Arc<WatchService>, filter: &Filter) -> Result<Reservation, ApiError> {
         let ranges_bytes =
             filter.ranges().iter().map(|(start, end)| RANGE_BYTES + (start.len() + end.len()) as u64).sum();
-        let watches_max = router.config.limits.watches_max;
+        let watches_max = service.router.config.limits.watches_max;
         let bytes_max = watches_max.saturating_mul(RANGES_BYTES_PER_WATCH).max(RANGES_BYTES_MIN);
-        let mut usage = router.feeds.usage.lock();
+        let mut usage = service.feeds.usage.lock();
         if usage.watches >= watches_max {
             let why = format!("this node has {watches_max} watches (limits.watches_max)");
             return Err(ApiError::new(ErrorCode::Overloaded, why)
@@ -49,13 +49,13 @@ impl Reservation {
         }
         usage.watches += 1;
         usage.ranges_bytes += ranges_bytes;
-        Ok(Reservation { router: router.clone(), ranges_bytes })
+        Ok(Reservation { service: service.clone(), ranges_bytes })
     }
 }
 
 impl Drop for Reservation {
     fn drop(&mut self) {
-        let mut usage = self.router.feeds.usage.lock();
+        let mut usage = self.service.feeds.usage.lock();
         usage.watches -= 1;
         usage.ranges_bytes -= self.ranges_bytes;
     }
@@ -74,9 +74,10 @@ mod tests {
         let node = TestNode::new(Config::default());
         let range = |number| (Bytes::from(format!("key/{number:04}")), next_key(format!("key/{number:04}").as_bytes()));
         let wide = Filter::new((0..1_024).map(range).collect(), None);
-        let mut all: Vec<_> = std::iter::from_fn(|| Reservation::take(&node.router, &wide).ok()).take(1_000).collect();
+        let mut all: Vec<_> =
+            std::iter::from_fn(|| Reservation::take(&node.services.watches, &wide).ok()).take(1_000).collect();
         assert!((200..300).contains(&all.len()), "{}", all.len());
         all.pop();
-        assert!(Reservation::take(&node.router, &wide).is_ok());
+        assert!(Reservation::take(&node.services.watches, &wide).is_ok());
     }
 }

@@ -11,17 +11,16 @@ mod sources;
 mod tests;
 mod watchers;
 
-pub(crate) use feed::Feeds;
 pub(crate) use sources::check_former_sources;
 
-use crate::auth::Who;
+use crate::auth::{Fresh, Who};
 use crate::limits::responses;
-use crate::router::{Fresh, KeyRequest, Router};
+use crate::router::{KeyRequest, Router};
 use crate::service::kv::convert::to_change;
-use crate::service::kv::key_range;
+use crate::service::kv::{KvService, key_range};
 use bytes::Bytes;
 use catch_up::{Behind, Wanted};
-use feed::STALE_AFTER;
+use feed::{Feeds, STALE_AFTER};
 use limits::Reservation;
 use mareedb_api::{ApiError, ErrorCode, v1};
 use mareedb_ipc::wire::Revision;
@@ -50,25 +49,30 @@ pub(crate) const CLUSTER_DIGITS: usize = 8;
 /// What a client does whose watch cannot go on.
 const READ_ANEW: &str = "List the keys again, and watch from the revision of that list.";
 
-impl Router {
-    /// Empty while there is none.
-    pub(crate) fn cluster_id(&self) -> String {
-        let id = self.view().and_then(|view| view.me.cluster);
-        id.map(|id| id.to_string()).unwrap_or_default()
+/// Reads changes and delivers them to the open watches.
+pub(crate) struct WatchService {
+    router: Arc<Router>,
+    kv: Arc<KvService>,
+    /// The watches of this node.
+    feeds: Feeds,
+}
+
+impl WatchService {
+    pub(super) fn new(router: Arc<Router>, kv: Arc<KvService>) -> Arc<WatchService> {
+        Arc::new(WatchService { router, kv, feeds: Feeds::default() })
     }
 
-    /// WATCH-5: refuses a revision of another cluster. `given`: its id, or the first digits; empty: any.
-    pub(crate) fn check_cluster(&self, given: &str) -> Result<(), ApiError> {
-        match self.cluster_id() {
-            own if own.starts_with(given) => Ok(()),
-            own if own.is_empty() => Err(self.not_ready()),
-            own => {
-                let given = crate::text::bounded(given);
-                let why = format!(
-                    "the revision is one of the cluster {given}, and this is {own}, which may have been restored from it"
-                );
-                Err(ApiError::new(ErrorCode::RevisionCompacted, why).with_remedy(READ_ANEW))
-            }
+    /// Returns the number of open watches.
+    pub(crate) fn count(&self) -> u64 {
+        self.feeds.watches()
+    }
+
+    /// Wakes all watches after each policy change, so that idle ones check their permission again.
+    pub(super) async fn wake_on_policy_change(self: Arc<Self>) {
+        let mut changes = self.router.access.subscribe();
+        changes.mark_changed();
+        while changes.changed().await.is_ok() {
+            self.feeds.wake_all();
         }
     }
 }
@@ -102,7 +106,7 @@ fn filter(request: &v1::WatchRequest) -> Result<Filter, ApiError> {
 
 /// A watch, which ends when it is dropped.
 pub(crate) struct Watch {
-    router: Arc<Router>,
+    service: Arc<WatchService>,
     who: Who,
     feed: Arc<feed::Feed>,
     id: u64,
@@ -134,36 +138,39 @@ fn unknown_revision(from: Revision, newest: Revision) -> ApiError {
 
 /// The revision after which a watch of these ranges begins, and one that all their partitions have reached.
 async fn beginning(
-    router: &Router,
+    service: &WatchService,
     who: &Who,
     request: &v1::WatchRequest,
     filter: &Filter,
     deadline: Instant,
 ) -> Result<(Revision, Revision), ApiError> {
     let (from, ranges) =
-        (router.revision_for(who, request.from_revision, request.from_unix_ms, deadline).await?, filter.ranges());
-    if !router.is_partitioned() {
-        router.status_at_watch_level(if from.is_some() { Fresh::Local } else { Fresh::Linearizable }, deadline).await?;
+        (service.kv.revision_for(who, request.from_revision, request.from_unix_ms, deadline).await?, filter.ranges());
+    if !service.router.is_partitioned() {
+        service
+            .router
+            .status_at_watch_level(if from.is_some() { Fresh::Local } else { Fresh::Linearizable }, deadline)
+            .await?;
     }
     let Some(from) = from else {
-        let newest = router.common_revision(ranges, deadline).await?;
+        let newest = service.router.common_revision(ranges, deadline).await?;
         return Ok((newest, newest));
     };
-    let newest = router.clocks(ranges, Fresh::Local, deadline).await?.into_iter().min().unwrap_or_default();
-    router.check_cluster(&request.cluster_id)?;
+    let newest = service.router.clocks(ranges, Fresh::Local, deadline).await?.into_iter().min().unwrap_or_default();
+    check_cluster(&service.router, &request.cluster_id)?;
     if from <= newest {
         return Ok((from, newest));
     }
-    if router.is_partitioned() {
-        if !router.is_given_out(from, deadline).await? {
-            return Err(unknown_revision(from, router.highest_seen()));
+    if service.router.is_partitioned() {
+        if !service.router.is_given_out(from, deadline).await? {
+            return Err(unknown_revision(from, service.router.highest_seen()));
         }
         // WATCH-7: else a later write could get an earlier revision.
-        router.reach_all(ranges, from, deadline).await?;
+        service.router.reach_all(ranges, from, deadline).await?;
         return Ok((from, from));
     }
     // Only a quorum can tell a revision that does not exist from one that this node lacks.
-    match router.replica_status(Fresh::Linearizable, deadline).await? {
+    match service.router.replica_status(Fresh::Linearizable, deadline).await? {
         status if from > status.revision => Err(unknown_revision(from, status.revision)),
         _ => Ok((from, newest)),
     }
@@ -182,19 +189,23 @@ async fn confirmed_age(router: &Router, filter: &Filter, known: Option<Duration>
 
 impl Watch {
     /// Begins a watch.
-    pub(crate) async fn open(router: &Arc<Router>, who: &Who, request: v1::WatchRequest) -> Result<Watch, ApiError> {
-        let (filter, deadline) = (filter(&request)?, router.deadline(request.timeout_ms)?);
+    pub(crate) async fn open(
+        service: &Arc<WatchService>,
+        who: &Who,
+        request: v1::WatchRequest,
+    ) -> Result<Watch, ApiError> {
+        let (filter, deadline) = (filter(&request)?, service.router.deadline(request.timeout_ms)?);
         let progress_ms = if request.progress_ms == 0 { PROGRESS_MS } else { request.progress_ms };
         if !PROGRESS_MS_RANGE.contains(&progress_ms) {
             return Err(ApiError::bad_request(format!("progress_ms is {progress_ms}, from 100 to 60000")));
         }
-        let policy_version = router.access.version();
-        let (filter, permit) = router.authorize(who, "watch", filter, Fresh::Local, deadline).await?;
-        if router.is_shut_out() {
-            return Err(router.not_ready());
+        let policy_version = service.router.access.version();
+        let (filter, permit) = service.router.authorize(who, "watch", filter, Fresh::Local, deadline).await?;
+        if service.router.is_shut_out() {
+            return Err(service.router.not_ready());
         }
-        let reservation = Reservation::take(router, &filter)?;
-        let begun = beginning(router, who, &request, &filter, deadline).await;
+        let reservation = Reservation::take(service, &filter)?;
+        let begun = beginning(service, who, &request, &filter, deadline).await;
         let (from, newest) = permit.end_read(&filter, begun, |(from, _)| from.0, deadline).await?;
         let wish = Arc::new(Wish { filter, values: !request.keys_only, previous: request.previous });
         // Who is too late is told so before the first message: over REST by the status.
@@ -205,14 +216,14 @@ impl Watch {
             detail: Detail::Index,
             enough_bytes: 0,
         };
-        let (_, age) = router.aged_changes(first, deadline).await.map_err(with_remedy)?;
-        let age = confirmed_age(router, &wish.filter, age, deadline).await;
+        let (_, age) = service.aged_changes(first, deadline).await.map_err(with_remedy)?;
+        let age = confirmed_age(&service.router, &wish.filter, age, deadline).await;
         let wake = Arc::new(Notify::new());
-        let (feed, id) = Feeds::add(router, wish.clone(), from, wake.clone(), (newest, age))?;
+        let (feed, id) = Feeds::add(service, wish.clone(), from, wake.clone(), (newest, age))?;
         Ok(Watch {
             feed,
             id,
-            router: router.clone(),
+            service: service.clone(),
             who: who.clone(),
             wish,
             wake,
@@ -230,11 +241,11 @@ impl Watch {
         if let Some(from) = self.first.take() {
             let is_stale = self.feed.watchers.lock().is_stale;
             let first = self.message(Vec::new(), &Position::after(from), is_stale);
-            return Ok(v1::WatchResponse { cluster_id: self.router.cluster_id(), ..first });
+            return Ok(v1::WatchResponse { cluster_id: self.service.router.cluster_id(), ..first });
         }
         let progress_at = Instant::now() + self.progress;
         loop {
-            let fits = |bytes| self.router.watch_bytes.has_room(bytes);
+            let fits = |bytes| self.service.router.watch_bytes.has_room(bytes);
             let (next, is_stale) = {
                 let mut watchers = self.feed.watchers.lock();
                 (watchers.next(self.id, ENOUGH_BYTES as usize, fits)?, watchers.is_stale)
@@ -257,7 +268,7 @@ impl Watch {
                 // Its feed has several partitions now, and would hold it up for each of them.
                 let age = if is_stale { STALE_AFTER * 2 } else { Duration::ZERO };
                 let (feed, id) = Feeds::add(
-                    &self.router,
+                    &self.service,
                     self.wish.clone(),
                     cursor.revision,
                     self.wake.clone(),
@@ -268,11 +279,11 @@ impl Watch {
             }
             // WATCH-3: progress is the cursor of this very watch.
             let has_message = !changes.is_empty() || is_stale != self.was_stale || Instant::now() >= progress_at;
-            let policy_version = self.router.access.version();
+            let policy_version = self.service.router.access.version();
             if std::mem::replace(&mut self.policy_version, policy_version) != policy_version || has_message {
                 // ACCESS-1: after the changes were read. Boxed like the above.
                 let need = self.wish.filter.need();
-                Box::pin(self.router.allow(&self.who, "watch", need, Fresh::Local, progress_at)).await?;
+                Box::pin(self.service.router.allow(&self.who, "watch", need, Fresh::Local, progress_at)).await?;
             }
             if has_message {
                 return Ok(self.message(changes, &cursor, is_stale));
@@ -303,12 +314,12 @@ impl Watch {
         progress_at: Instant,
     ) -> Result<Option<(Vec<Change>, Position)>, ApiError> {
         let wish = self.wish.clone();
-        let page = Behind::page(&self.router, Wanted { wish, after: after.clone() }).await?;
+        let page = Behind::page(&self.service, Wanted { wish, after: after.clone() }).await?;
         let bytes = page.changes.iter().map(Change::bytes).sum();
-        let fits = || self.router.watch_bytes.has_room(bytes);
+        let fits = || self.service.router.watch_bytes.has_room(bytes);
         if !page.changes.is_empty() && !fits() {
             drop(page);
-            while !fits() && !self.router.shutdown.has_begun() && Instant::now() < progress_at {
+            while !fits() && !self.service.router.shutdown.has_begun() && Instant::now() < progress_at {
                 sleep(responses::POLL_INTERVAL).await;
             }
             return Ok(None);
@@ -337,5 +348,20 @@ fn with_remedy(error: ApiError) -> ApiError {
     match error.code {
         ErrorCode::RevisionCompacted => error.with_remedy(READ_ANEW),
         _ => error,
+    }
+}
+
+/// WATCH-5: refuses a revision of another cluster. `given`: its id, or the first digits; empty: any.
+pub(crate) fn check_cluster(router: &Router, given: &str) -> Result<(), ApiError> {
+    match router.cluster_id() {
+        own if own.starts_with(given) => Ok(()),
+        own if own.is_empty() => Err(router.not_ready()),
+        own => {
+            let given = crate::text::bounded(given);
+            let why = format!(
+                "the revision is one of the cluster {given}, and this is {own}, which may have been restored from it"
+            );
+            Err(ApiError::new(ErrorCode::RevisionCompacted, why).with_remedy(READ_ANEW))
+        }
     }
 }

@@ -1,7 +1,8 @@
 //! Reads a page of changes. Those of several partitions are merged up to the least of their clocks, and a clock that holds a change back is moved.
 
+use super::WatchService;
 use crate::limits::admission::Kind;
-use crate::router::{Authorized, Freshness, Part, Router, inquiry_error};
+use crate::router::{Authorized, Freshness, Part, inquiry_error};
 use futures::StreamExt;
 use futures::future::try_join_all;
 use futures::stream::FuturesUnordered;
@@ -75,7 +76,7 @@ fn merge(pages: Vec<ChangesPage>) -> Option<ChangesPage> {
     Some(all)
 }
 
-impl Router {
+impl WatchService {
     /// Reads a page of changes, again and again until that succeeds, fails for good, or `deadline` has come.
     pub(super) async fn changes(&self, question: ChangesQuestion, deadline: Instant) -> Result<ChangesPage, ApiError> {
         Ok(self.aged_changes(question, deadline).await?.0)
@@ -84,8 +85,8 @@ impl Router {
     /// The same, with the age of the replicas that were read.
     pub(super) async fn aged_changes(&self, question: ChangesQuestion, deadline: Instant) -> Result<Aged, ApiError> {
         loop {
-            if self.view().is_some_and(|view| view.lacks_data || view.quarantine.is_some()) {
-                return Err(self.not_ready());
+            if self.router.view().is_some_and(|view| view.lacks_data || view.quarantine.is_some()) {
+                return Err(self.router.not_ready());
             }
             match self.try_changes(&question, false, deadline).await {
                 Ok(aged) => return Ok(aged),
@@ -94,7 +95,7 @@ impl Router {
                     | ReadError::NoReplica(_)
                     | ReadError::Storage(_)
                     | ReadError::WrongEpoch { .. },
-                )) if Instant::now() < deadline => self.wait_to_retry(super::feed::RETRY_DELAY, deadline).await,
+                )) if Instant::now() < deadline => self.router.wait_to_retry(super::feed::RETRY_DELAY, deadline).await,
                 Err(error) => return Err(inquiry_error(error)),
             }
         }
@@ -107,10 +108,10 @@ impl Router {
         waits: bool,
         until: Instant,
     ) -> Result<Aged, InquiryError> {
-        let parts = self.parts_of(question.filter.ranges());
+        let parts = self.router.parts_of(question.filter.ranges());
         if let [part] = &parts[..] {
             let page = self.page_of(part, question, question.after.clone(), waits, until).await?;
-            let age = self.age(part.group, page.applied_index);
+            let age = self.router.age(part.group, page.applied_index);
             return Ok((page, age));
         }
         let first: Vec<_> =
@@ -143,7 +144,7 @@ impl Router {
                 .filter(|(_, page)| (page.newest..wanted).contains(&page.upto.whole()) && page.upto.key.is_none())
             {
                 moved.push(async move {
-                    self.advance(part.group, wanted, until).await.map_err(|_| not_yet())?;
+                    self.router.advance(part.group, wanted, until).await.map_err(|_| not_yet())?;
                     let next = self.page_of(part, question, page.upto.clone(), true, until).await?;
                     extend(page, next);
                     Ok::<_, InquiryError>(())
@@ -152,7 +153,7 @@ impl Router {
             try_join_all(moved).await?;
         }
         let ages: Vec<Option<Duration>> =
-            parts.iter().zip(&pages).map(|(part, page)| self.age(part.group, page.applied_index)).collect();
+            parts.iter().zip(&pages).map(|(part, page)| self.router.age(part.group, page.applied_index)).collect();
         let age = ages.into_iter().try_fold(Duration::ZERO, |most, age| Some(most.max(age?)));
         Ok((merge(pages).ok_or_else(not_yet)?, age))
     }
@@ -166,16 +167,16 @@ impl Router {
         waits: bool,
         until: Instant,
     ) -> Result<ChangesPage, InquiryError> {
-        let (group, node) = (part.group, self.node_for(part.group).ok_or_else(not_yet)?);
+        let (group, node) = (part.group, self.router.node_for(part.group).ok_or_else(not_yet)?);
         let own =
             ChangesQuestion { after, filter: question.filter.within(&part.range).ok_or_else(not_yet)?, ..*question };
         let inquiry = Inquiry { group, epoch: 0, min_index: 0, question: Question::Changes(own) };
-        let response = self.ask_node(node, inquiry, waits, until).await;
+        let response = self.router.ask_node(node, inquiry, waits, until).await;
         self.feeds.sources.lock().record((group, node), &response);
         let Answer::Changes(mut page) = response? else {
             return Err(not_yet());
         };
-        self.see(page.newest);
+        self.router.see(page.newest);
         page.rebuild = Some(self.feeds.sources.lock().found_wrong());
         let lacks_previous = std::mem::take(&mut page.lacks_previous);
         if let Some(change) = page.changes.first_mut().filter(|_| lacks_previous) {
@@ -183,7 +184,8 @@ impl Router {
             // The key has matched the watch's filter.
             let query = Authorized::internal(query);
             // Boxed, since it is rare.
-            let found = Box::pin(self.read_in_one(Kind::Other, &change.key, &query, Freshness::Stale, until)).await;
+            let found =
+                Box::pin(self.router.read_in_one(Kind::Other, &change.key, &query, Freshness::Stale, until)).await;
             let oldest = change.revision;
             let is_gone = |error: ApiError| {
                 if error.code == ErrorCode::RevisionCompacted {

@@ -3,7 +3,7 @@
 //! A node without a replica of a partition reads from its leader. That replica may be found wrong after it has stopped
 //! leading, so it is still checked for as long as this node has watches.
 
-use crate::router::Router;
+use super::WatchService;
 use futures::future::join_all;
 use mareedb_ipc::wire::lasting::forwarded::ReadError;
 use mareedb_ipc::wire::lasting::inquiry::{
@@ -70,22 +70,22 @@ impl Sources {
 }
 
 /// Keeps checking the replicas that watches no longer read from.
-pub(crate) async fn check_former_sources(router: Arc<Router>) {
+pub(crate) async fn check_former_sources(service: Arc<WatchService>) {
     loop {
         sleep(CHECK_INTERVAL).await;
-        let (has_watches, view) = (router.feeds.watches() > 0, router.view());
+        let (has_watches, view) = (service.feeds.watches() > 0, service.router.view());
         let is_member = |node| view.as_ref().is_none_or(|view| view.members.is_empty() || view.member(node).is_some());
         let due = {
-            let mut sources = router.feeds.sources.lock();
+            let mut sources = service.feeds.sources.lock();
             sources.known.retain(|(_, node), _| has_watches && is_member(*node));
             sources.take_due()
         };
-        join_all(due.into_iter().map(|source| check(&router, source))).await;
+        join_all(due.into_iter().map(|source| check(&service, source))).await;
     }
 }
 
 /// Requests an empty page, which still names the replica's last rebuild.
-async fn check(router: &Router, (group, node): Source) {
+async fn check(service: &WatchService, (group, node): Source) {
     let question = Question::Changes(ChangesQuestion {
         after: Position::after(Revision(0)),
         until: Revision(0),
@@ -94,6 +94,6 @@ async fn check(router: &Router, (group, node): Source) {
         enough_bytes: 0,
     });
     let inquiry = Inquiry { group, epoch: 0, min_index: 0, question };
-    let response = router.ask_node(node, inquiry, false, Instant::now() + CHECK_INTERVAL).await;
-    router.feeds.sources.lock().record((group, node), &response);
+    let response = service.router.ask_node(node, inquiry, false, Instant::now() + CHECK_INTERVAL).await;
+    service.feeds.sources.lock().record((group, node), &response);
 }

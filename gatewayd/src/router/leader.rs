@@ -1,0 +1,165 @@
+//! Finds the leader of a group, forwards calls to it, and waits between attempts.
+
+use super::trace::Trace;
+use super::{AttemptError, FORWARD_LIMIT, Leader, Router, errors};
+use crate::limits::pauses::ConnectedAt;
+use crate::peer::frame::{Call, Reply};
+use crate::telemetry::metrics::Hop;
+use mareedb_api::{ApiError, ErrorCode};
+use mareedb_ipc::wire::gateway::Until;
+use mareedb_ipc::wire::lasting::hello::is_release;
+use mareedb_ipc::wire::{GroupId, NodeId};
+use std::pin::Pin;
+use std::time::Duration;
+use tokio::time::{Instant, sleep};
+
+impl Router {
+    /// A hash of the groups' leaders, to notice changes.
+    pub fn leaders_hash(&self) -> u64 {
+        let view = self.view();
+        let groups = view.iter().flat_map(|view| &view.groups);
+        groups.filter_map(|group| group.leader).fold(0, |sum, leader| sum.rotate_left(7) ^ leader.0)
+    }
+
+    pub(crate) fn leader_of(&self, group: GroupId) -> Result<Leader, AttemptError> {
+        let view = self.view();
+        let Some(view) = view.as_deref() else {
+            return Err(self.no_group());
+        };
+        let Some(state) = view.group(group) else {
+            return Err(self.no_group());
+        };
+        if let Some(bft) = &view.bft {
+            // BFT-10: each node serves its own clients.
+            return match bft.has_quorum {
+                _ if view.quarantine.is_some() || view.lacks_data => Err(AttemptError::Final(self.not_ready())),
+                true => Ok(Leader::Here),
+                false => {
+                    Err(AttemptError::NotProposed(ErrorCode::NoQuorum, crate::diagnostics::bft::halted(view, bft)))
+                }
+            };
+        }
+        match state.leader {
+            None => Err(AttemptError::NotProposed(ErrorCode::NoQuorum, errors::no_leader(view, state))),
+            Some(leader) if view.me.id == Some(leader) => Ok(Leader::Here),
+            Some(leader) => match view.member(leader) {
+                Some(member) => Ok(Leader::At(leader, member.addr.clone())),
+                None => Err(self.no_group()),
+            },
+        }
+    }
+
+    /// Until when a command of this connection may be proposed whose client waits until `deadline`.
+    pub(crate) fn permit(&self, connected_at: ConnectedAt, deadline: Instant) -> Result<Until, AttemptError> {
+        // ONCE-2
+        let until = self.pauses.permit(connected_at).ok_or_else(|| {
+            let why = "this node has stood still, and this came over a connection from before, where it may have waited for long; nothing was done";
+            let error = ApiError::new(ErrorCode::NotReady, why);
+            AttemptError::Final(error.with_remedy("Send it again over a new connection."))
+        })?;
+        let left = deadline.saturating_duration_since(Instant::now());
+        if left.is_zero() {
+            let why = "its time was over before it could be proposed";
+            return Err(AttemptError::NotProposed(ErrorCode::NotReady, why.into()));
+        }
+        Ok(until.min(Until::after(self.pauses.check(), left)))
+    }
+
+    /// Waits for a new view, but no longer than `delay`.
+    pub(crate) async fn wait_to_retry(&self, delay: Duration, deadline: Instant) {
+        let mut view = self.calls.watch_view();
+        let delay = sleep(delay.min(deadline.saturating_duration_since(Instant::now())));
+        tokio::select! {
+            _ = view.changed() => {}
+            () = delay => {}
+        }
+    }
+
+    /// Awaits a leader's answer, unless another one takes its place: the old one may wait for its disk, or for nodes that do not listen to
+    /// it any more, and the new one can be asked the same at once (ONCE-1).
+    pub(super) async fn unless_leader_changes<T>(
+        &self,
+        group: GroupId,
+        leader: &Leader,
+        answer: Pin<&mut impl Future<Output = Result<T, AttemptError>>>,
+    ) -> Result<T, AttemptError> {
+        tokio::select! {
+            biased;
+            answer = answer => answer,
+            () = self.other_leader(group, Some(leader)) => Err(AttemptError::Uncertain),
+        }
+    }
+
+    /// Waits until a group has another leader than this one, if any.
+    pub(super) async fn other_leader(&self, group: GroupId, than: Option<&Leader>) {
+        let mut view = self.calls.watch_view();
+        loop {
+            if self.leader_of(group).is_ok_and(|now| Some(&now) != than) {
+                return;
+            }
+            if view.changed().await.is_err() {
+                break;
+            }
+        }
+        // No more views: the process ends.
+        std::future::pending().await
+    }
+
+    /// Has another node carry out a call.
+    pub(crate) fn forward(
+        &self,
+        addr: &str,
+        deadline: Instant,
+        call: Call,
+    ) -> impl Future<Output = Result<Reply, AttemptError>> {
+        self.forward_for(None, None, addr, deadline, call)
+    }
+
+    /// [`Router::forward`] for a client's request, to this node.
+    pub(super) async fn forward_for(
+        &self,
+        trace: Option<&Trace<'_>>,
+        node: Option<NodeId>,
+        addr: &str,
+        deadline: Instant,
+        call: Call,
+    ) -> Result<Reply, AttemptError> {
+        let began = self.enter(trace, Hop::Forward, node);
+        let is_write = matches!(call, Call::Propose { .. });
+        let within = deadline.saturating_duration_since(Instant::now()).min(FORWARD_LIMIT);
+        let reply = self.peers.call(addr, deadline, within, call).await;
+        let took = self.leave(trace, Hop::Forward, began);
+        if is_write {
+            self.metrics.record_forwarded_write(took);
+        }
+        reply.map_err(AttemptError::from)
+    }
+
+    /// Whether this node leads a group. In BFT mode each one does, while there is a quorum.
+    pub(crate) fn leads(&self, group: GroupId) -> bool {
+        self.leader_of(group).is_ok_and(|leader| leader == Leader::Here)
+    }
+
+    /// Whether a leader's node knows the question for a read index.
+    pub(super) fn can_ask(&self, leader: &Leader) -> bool {
+        match leader {
+            Leader::Here => true,
+            Leader::At(_, addr) => self.peers.has_release(addr, 0, 2),
+        }
+    }
+
+    /// A node of release 0.1 would end the stream over a call that it does not know, and with it all that others wait for.
+    pub(crate) fn check_release(&self, addr: &str) -> Result<(), AttemptError> {
+        let view = self.view();
+        let mut members = view.iter().flat_map(|view| &view.members);
+        match members.find(|member| member.addr == addr) {
+            Some(old) if !old.version.is_empty() && !is_release(&old.version, 0, 2) => {
+                let what = format!("{} runs {}, which does not know this", old.name, old.version);
+                let error = ApiError::new(ErrorCode::PreconditionFailed, what);
+                let remedy = "Upgrade it first. If it leads: maree-db-cli cluster transfer-leadership moves that to an upgraded node.";
+                Err(AttemptError::Final(error.with_remedy(remedy)))
+            }
+            _ => Ok(()),
+        }
+    }
+}

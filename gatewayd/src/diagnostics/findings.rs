@@ -16,7 +16,7 @@ pub(crate) const LAGGING_MS: u64 = 5_000;
 
 const LOST_NODE: &str = "docs/runbooks/lost-node.md";
 const LOST_MAJORITY: &str = "docs/runbooks/lost-majority.md";
-const DISK_FAULT: &str = "docs/runbooks/disk-fault.md";
+pub(super) const DISK_FAULT: &str = "docs/runbooks/disk-fault.md";
 const DISK_FULL: &str = "docs/runbooks/disk-full.md";
 const COPY_BEHIND: &str = "docs/runbooks/copy-behind.md";
 const NO_LEADER: &str = "docs/runbooks/no-leader.md";

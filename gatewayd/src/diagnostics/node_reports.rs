@@ -2,7 +2,7 @@
 
 use super::Scene;
 use super::explain::{Explain, finding};
-use super::findings::{disk_full, host, link_cut, member_status};
+use super::findings::{DISK_FAULT, disk_full, host, link_cut, member_status};
 use crate::telemetry::metrics::DISK;
 use crate::text::{bounded, micros, sentence};
 use mareedb_api::v1;
@@ -10,7 +10,6 @@ use mareedb_api::values::MemberStatus;
 use mareedb_ipc::Role;
 use mareedb_ipc::wire::view::{ClusterView, MemberView};
 
-const DISK_FAULT: &str = "docs/runbooks/disk-fault.md";
 const CRASH_LOOP: &str = "docs/runbooks/crash-loop.md";
 
 /// More restarts of a daemon than this, within ten minutes, are no accident.

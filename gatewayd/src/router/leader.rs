@@ -1,7 +1,7 @@
 //! Finds the leader of a group, forwards calls to it, and waits between attempts.
 
 use super::trace::Trace;
-use super::{AttemptError, FORWARD_LIMIT, Leader, Router, errors};
+use super::{AttemptError, FORWARD_LIMIT, Leader, RETRY_DELAY, Router, errors};
 use crate::limits::pauses::ConnectedAt;
 use crate::peer::frame::{Call, Reply};
 use crate::telemetry::metrics::Hop;
@@ -11,7 +11,7 @@ use mareedb_ipc::wire::lasting::hello::is_release;
 use mareedb_ipc::wire::{GroupId, NodeId};
 use std::pin::Pin;
 use std::time::Duration;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout_at};
 
 impl Router {
     /// A hash of the groups' leaders, to notice changes.
@@ -63,6 +63,27 @@ impl Router {
             return Err(AttemptError::NotProposed(ErrorCode::NotReady, why.into()));
         }
         Ok(until.min(Until::after(self.pauses.check(), left)))
+    }
+
+    /// Retries an idempotent attempt until it succeeds, fails permanently, or `deadline` passes.
+    ///
+    /// At the deadline, returns the last rejection, or `last_error` if there was none.
+    pub(super) async fn retry<T, A: Future<Output = Result<T, AttemptError>>>(
+        &self,
+        attempt: impl Fn() -> A,
+        mut last_error: ApiError,
+        deadline: Instant,
+    ) -> Result<T, ApiError> {
+        while Instant::now() < deadline {
+            match timeout_at(deadline, attempt()).await {
+                Ok(Ok(response)) => return Ok(response),
+                Ok(Err(AttemptError::Final(error))) => return Err(error),
+                Ok(Err(AttemptError::Uncertain)) | Err(_) => {}
+                Ok(Err(why)) => last_error = why.into_api_error(),
+            }
+            self.wait_to_retry(RETRY_DELAY, deadline).await;
+        }
+        Err(last_error)
     }
 
     /// Waits for a new view, but no longer than `delay`.

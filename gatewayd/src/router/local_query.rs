@@ -81,18 +81,9 @@ impl Router {
         fresh: Fresh,
         deadline: Instant,
     ) -> Result<Answer, ApiError> {
-        let mut last_error = ApiError::new(ErrorCode::NotReady, "this node's copy did not answer in time");
-        while Instant::now() < deadline {
-            let inquiry = Inquiry { group, epoch, min_index: 0, question: question.clone() };
-            match timeout_at(deadline, self.try_inquiry(inquiry, fresh, deadline)).await {
-                Ok(Ok(answer)) => return Ok(answer),
-                Ok(Err(AttemptError::Final(error))) => return Err(error),
-                Ok(Err(AttemptError::Uncertain)) | Err(_) => {}
-                Ok(Err(why)) => last_error = why.into_api_error(),
-            }
-            self.wait_to_retry(RETRY_DELAY, deadline).await;
-        }
-        Err(last_error)
+        let timed_out = ApiError::new(ErrorCode::NotReady, "this node's copy did not answer in time");
+        let inquiry = Inquiry { group, epoch, min_index: 0, question };
+        self.retry(|| self.try_inquiry(inquiry.clone(), fresh, deadline), timed_out, deadline).await
     }
 
     async fn try_inquiry(&self, mut inquiry: Inquiry, fresh: Fresh, deadline: Instant) -> Result<Answer, AttemptError> {

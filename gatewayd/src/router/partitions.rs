@@ -16,7 +16,7 @@ use mareedb_ipc::wire::lasting::log::KeyRange;
 use mareedb_ipc::wire::view::GroupView;
 use mareedb_ipc::wire::{FIRST_DATA_GROUP, GroupId, Revision};
 use std::sync::atomic::Ordering;
-use tokio::time::{Instant, timeout_at};
+use tokio::time::Instant;
 
 /// Partitions that one request asks at once.
 const AT_ONCE: usize = 64;
@@ -211,19 +211,13 @@ impl Router {
     /// Moves a group's clock to a revision. Doing so twice does no harm.
     pub(crate) async fn advance(&self, group: GroupId, to: Revision, deadline: Instant) -> Result<(), ApiError> {
         let (command, connected_at) = (encode_command(&Command::Advance { to }), self.pauses.connection());
-        let mut why =
+        let timed_out =
             ApiError::new(ErrorCode::NoQuorum, format!("the leader of partition {} did not answer in time", group.0));
-        while Instant::now() < deadline {
-            match timeout_at(deadline, self.propose(None, group, command.clone(), connected_at, deadline)).await {
-                Ok(Ok(Outcome::Ticked)) => return Ok(()),
-                Ok(Ok(other)) => return Err(refusal(other)),
-                Ok(Err(AttemptError::Final(error))) => return Err(error),
-                Ok(Err(AttemptError::Uncertain)) | Err(_) => {}
-                Ok(Err(other)) => why = other.into_api_error(),
-            }
-            self.wait_to_retry(RETRY_DELAY, deadline).await;
+        let propose = || self.propose(None, group, command.clone(), connected_at, deadline);
+        match self.retry(propose, timed_out, deadline).await? {
+            Outcome::Ticked => Ok(()),
+            other => Err(refusal(other)),
         }
-        Err(why)
     }
 
     /// Reads a range over borders. One moment of several partitions takes their leaders: so it is linearizable, whatever was allowed.

@@ -13,7 +13,7 @@ use mareedb_ipc::wire::{FIRST_DATA_GROUP, META_GROUP, decode_first};
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::time::{Instant, sleep, sleep_until, timeout_at};
+use tokio::time::{Instant, sleep, sleep_until};
 
 /// How often the leader is asked where there may be users: this node's own rows may stand still with its disk.
 const ASK_INTERVAL: Duration = Duration::from_secs(1);
@@ -37,17 +37,8 @@ impl Router {
 
     /// Reads rows of the meta group linearizably.
     pub(crate) async fn read_rows(&self, query: Query, deadline: Instant) -> Result<ReadResponse, ApiError> {
-        let mut why = ApiError::new(ErrorCode::NoQuorum, "the leader did not answer in time");
-        while Instant::now() < deadline {
-            match timeout_at(deadline, self.try_rows(query.clone(), deadline)).await {
-                Ok(Ok(rows)) => return Ok(rows),
-                Ok(Err(AttemptError::Final(error))) => return Err(error),
-                Ok(Err(AttemptError::Uncertain)) | Err(_) => {}
-                Ok(Err(other)) => why = other.into_api_error(),
-            }
-            self.wait_to_retry(RETRY_DELAY, deadline).await;
-        }
-        Err(why)
+        let timed_out = ApiError::new(ErrorCode::NoQuorum, "the leader did not answer in time");
+        self.retry(|| self.try_rows(query.clone(), deadline), timed_out, deadline).await
     }
 
     /// The encoded policy, with every change that was acknowledged before.

@@ -1,7 +1,7 @@
 //! A connection's bytes before gRPC: the correction of an `:authority` field with several addresses, and compressed messages.
 
-use mareedb_gatewayd::authority::Authority;
-use mareedb_gatewayd::inflate::{Encoding, plain};
+use mareedb_gatewayd::server::authority::Authority;
+use mareedb_gatewayd::server::middleware::decompression::{Encoding, plain};
 
 const MAX: usize = 64 << 10;
 

@@ -2,11 +2,12 @@
 
 use mareedb_api::{ApiError, v1};
 use mareedb_config::Config;
-use mareedb_gatewayd::access::Who;
-use mareedb_gatewayd::core::Core;
-use mareedb_gatewayd::links::Calls;
+use mareedb_gatewayd::auth::Who;
+use mareedb_gatewayd::daemons::Calls;
 use mareedb_gatewayd::peer::Peers;
-use mareedb_gatewayd::session::Sessions;
+use mareedb_gatewayd::router::Router;
+use mareedb_gatewayd::router::session::Sessions;
+use mareedb_gatewayd::service::kv::KvService;
 use mareedb_ipc::testing::NodeInProcess;
 use mareedb_ipc::wire::RandomId;
 use mareedb_ipc::{Lane, Outbox, Role};
@@ -14,9 +15,9 @@ use prost::Message;
 use std::sync::{Arc, OnceLock};
 
 /// A gateway without a view of the cluster, with limits that inputs can exceed.
-fn core() -> &'static (Arc<Core>, tokio::runtime::Runtime) {
-    static CORE: OnceLock<(Arc<Core>, tokio::runtime::Runtime)> = OnceLock::new();
-    CORE.get_or_init(|| {
+fn kv() -> &'static (Arc<KvService>, tokio::runtime::Runtime) {
+    static KV: OnceLock<(Arc<KvService>, tokio::runtime::Runtime)> = OnceLock::new();
+    KV.get_or_init(|| {
         let node = NodeInProcess::small("{}");
         let mut own = node.attach(Role::Gateway);
         let outbox = |sender: &mareedb_ipc::Sender| Outbox::before(sender, || {});
@@ -29,18 +30,18 @@ fn core() -> &'static (Arc<Core>, tokio::runtime::Runtime) {
         config.limits.value_bytes_max = 128;
         config.limits.request_bytes_max = 256;
         config.limits.txn_operations_max = 8;
-        let core =
-            Core::new(Calls::new(client, vec![reader]), Peers::new(RandomId(1), peer, bulk), Sessions::new(), config);
+        let router =
+            Router::new(Calls::new(client, vec![reader]), Peers::new(RandomId(1), peer, bulk), Sessions::new(), config);
         let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build().expect("a runtime");
-        (core, runtime)
+        (KvService::new(router), runtime)
     })
 }
 
-/// Sends a request to the gateway's core, which has no group for it.
-pub(crate) fn run_request(send: impl AsyncFnOnce(&Core) -> Result<(), ApiError>) {
-    let (core, runtime) = core();
+/// Sends a request to the gateway's key-value service, which has no group for it.
+pub(crate) fn run_request(send: impl AsyncFnOnce(&KvService) -> Result<(), ApiError>) {
+    let (kv, runtime) = kv();
     runtime.block_on(async {
-        let answer = send(core.as_ref());
+        let answer = send(kv.as_ref());
         tokio::pin!(answer);
         if let std::task::Poll::Ready(answer) = futures::poll!(answer.as_mut()) {
             let error = answer.expect_err("there is no group");
@@ -65,30 +66,30 @@ pub fn run(bytes: &[u8]) {
     match which % 6 {
         0 => {
             if let Some(request) = decoded::<v1::PutRequest>(bytes) {
-                run_request(async |core| core.put(Who::itself(), request).await.map(drop));
+                run_request(async |kv| kv.put(Who::itself(), request).await.map(drop));
             }
         }
         1 => {
             if let Some(request) = decoded::<v1::GetRequest>(bytes) {
-                run_request(async |core| core.get(Who::itself(), request).await.map(drop));
+                run_request(async |kv| kv.get(Who::itself(), request).await.map(drop));
             }
         }
         2 => {
             if let Some(request) = decoded::<v1::DeleteRequest>(bytes) {
-                run_request(async |core| core.delete(Who::itself(), request).await.map(drop));
+                run_request(async |kv| kv.delete(Who::itself(), request).await.map(drop));
             }
         }
         3 => {
             if let Some(request) = decoded::<v1::RangeRequest>(bytes) {
-                run_request(async |core| {
-                    let limit = core.page_items(request.limit);
-                    core.page(Who::itself(), &request, limit).await.map(drop)
+                run_request(async |kv| {
+                    let limit = kv.router.page_items(request.limit);
+                    kv.page(Who::itself(), &request, limit).await.map(drop)
                 });
             }
         }
         4 => {
             if let Some(request) = decoded::<v1::TxnRequest>(bytes) {
-                run_request(async |core| core.txn(Who::itself(), request).await.map(drop));
+                run_request(async |kv| kv.txn(Who::itself(), request).await.map(drop));
             }
         }
         _ => drop(decoded::<v1::TransferLeadershipRequest>(bytes)),

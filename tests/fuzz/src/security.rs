@@ -2,7 +2,7 @@
 
 use mareedb_api::v1;
 use mareedb_client::Credentials;
-use mareedb_gatewayd::access::{Credential, Policy, Secrets, apply};
+use mareedb_gatewayd::auth::{Credential, Policy, Secrets, apply};
 use mareedb_tls::{Certificate, Identity, NodeTls, PemFile};
 use prost::Message;
 use std::path::Path;

@@ -1,8 +1,8 @@
 //! The frames of a client and of hyper, on a connection whose unary calls are taken out.
 
 use bytes::{BufMut, BytesMut};
-use mareedb_gatewayd::unary::connection::{Connection, Event};
-use mareedb_gatewayd::unary::headers::put_field;
+use mareedb_gatewayd::grpc::fast_path::connection::{Connection, Event};
+use mareedb_gatewayd::grpc::fast_path::headers::put_field;
 
 const HEADERS: u8 = 1;
 const WINDOW_UPDATE: u8 = 8;

@@ -2,7 +2,7 @@
 
 use super::stream;
 use bytes::Bytes;
-use mareedb_gatewayd::backup::parts::Progress;
+use mareedb_gatewayd::service::backup::partitions::Progress;
 use mareedb_ipc::wire::gateway::{AdminRequest, DiskTime, FromConsensus, Target, ToConsensus, Until, WriteSteps};
 use mareedb_ipc::wire::lasting::command::{Cause, Command, Election, Item, OpResult, Outcome, Rules, TxnResult};
 use mareedb_ipc::wire::lasting::forwarded::ConsensusError;

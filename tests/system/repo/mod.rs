@@ -2,5 +2,6 @@
 
 mod corpora;
 mod invariants;
+mod layers;
 mod protos;
 mod structure;

@@ -1,4 +1,4 @@
-//! `get --verify`: a read that more validators have signed than can lie.
+//! Implements `get --verify`, which accepts a read only if more validators have signed it than can be Byzantine.
 
 use crate::failure::Failure;
 use crate::output;
@@ -12,33 +12,34 @@ use mareedb_trust::checkpoint::chain_origin;
 use mareedb_trust::keys::Keys;
 use std::path::PathBuf;
 
-const UNKNOWN_VALIDATORS: &str = "it names validators that the file lacks\n\
-    If the members have changed, pin their keys: maree-db-cli tamperlock verify --since FILE --save NEW_FILE";
+const UNKNOWN_VALIDATORS: &str = "the response lists validators that are not in the trust file\nIf the membership has changed, pin the new keys: maree-db-cli tamperlock verify --since FILE --save NEW_FILE";
 
-/// No cluster has more validators.
+/// Maximum number of signatures to verify. No cluster has more validators than this.
 const SIGNATURES_MAX: usize = mareedb_config::bounds::BFT_VALIDATORS_MAX;
 
-/// The options of `get`.
+/// Verification options of `get`.
 #[derive(Args)]
 pub struct VerifyOption {
-    /// In BFT mode: takes the answer only if more validators have signed it than can lie. Exit code 12 if not.
+    /// In BFT mode, accept the response only if more validators have signed it than can be Byzantine. Exit with code 12
+    /// otherwise.
     #[arg(long, conflicts_with_all = ["revision", "stale", "max_staleness"])]
     pub verify: bool,
-    /// For --verify: a file of 'tamperlock checkpoint', which has the validators' keys.
+    /// Checkpoint file with the validator keys that --verify trusts, as written by 'tamperlock checkpoint'.
     #[arg(long, value_name = "FILE", env = "MAREEDB_TRUST")]
     trust: Option<PathBuf>,
 }
 
-/// Verifies an answer, by the keys of a checkpoint or else by its own.
+/// Verifies an attestation against the keys of the trusted checkpoint or, if there is none, against the keys in the
+/// attestation itself.
 fn verify(answer: &v1::Attestation, key: &[u8], nonce: &str, trusted: Option<&Kept>) -> Result<(), String> {
     let keys = match trusted {
         Some(kept) if kept.evidence.checkpoint().origin != chain_origin(&answer.cluster_id, 1) => {
-            return Err(format!("it is of another cluster than {}", kept.path.display()));
+            return Err(format!("it comes from a different cluster than {}", kept.path.display()));
         }
-        Some(kept) => kept.evidence.keys.clone().ok_or_else(|| format!("{} has no keys", kept.path.display()))?,
+        Some(kept) => kept.evidence.keys.clone().ok_or_else(|| format!("{} contains no validator keys", kept.path.display()))?,
         None => {
             let named: Vec<String> = answer.validators.iter().map(|it| it.key.clone()).collect();
-            Keys::parse(&named, 0).map_err(|why| format!("its keys are malformed: {why}"))?
+            Keys::parse(&named, 0).map_err(|why| format!("its validator keys are malformed: {why}"))?
         }
     };
     let held = Held {
@@ -53,17 +54,17 @@ fn verify(answer: &v1::Attestation, key: &[u8], nonce: &str, trusted: Option<&Ke
     let verified = text.verify(&keys, &signatures);
     verified
         .map(drop)
-        .map_err(|(signed, needed)| format!("{signed} validators have signed its answer, and {needed} have to"))
+        .map_err(|(signed, needed)| format!("{signed} validators signed it, but {needed} are required"))
 }
 
-/// Whether an answer names a validator that is not pinned.
+/// Returns whether the attestation lists a validator whose key is not pinned.
 fn names_others(answer: &v1::Attestation, kept: &Kept) -> bool {
     let pinned = kept.evidence.keys.iter().flat_map(Keys::all);
     answer.validators.iter().any(|named| pinned.clone().all(|key| key.to_string() != named.key))
 }
 
 impl VerifyOption {
-    /// Reads a key; `None`: it is attested not to exist.
+    /// Reads a key and verifies the response. Returns `None` if the validators attest that the key does not exist.
     pub async fn get(self, connection: &Connection, key: Vec<u8>) -> Result<Option<v1::Item>, Failure> {
         let trusted = self.trust.map(Kept::load).transpose()?;
         let request = v1::AttestRequest { key: key.into(), nonce: idempotency_key()?, timeout_ms: 0 };
@@ -73,16 +74,15 @@ impl VerifyOption {
         });
         let answer = asked.await?.into_inner();
         verify(&answer, &request.key, &request.nonce, trusted.as_ref()).map_err(|why| {
-            let what = format!("{} has answered, and {why}", connection.endpoint());
+            let what = format!("cannot verify the response from {}: {why}", connection.endpoint());
             if trusted.as_ref().is_some_and(|kept| names_others(&answer, kept)) {
                 return Failure::Unproved(format!("{what}; {UNKNOWN_VALIDATORS}"));
             }
-            Failure::Broken(format!("{what}\nAsk another node with --endpoint."))
+            Failure::Broken(format!("{what}\nTry another node with --endpoint."))
         })?;
         if trusted.is_none() {
             output::to_stderr(
-                "note: the keys came from the node that answered. To trust no single node, save them once and name the file:\n      \
-                 maree-db-cli tamperlock checkpoint FILE; maree-db-cli get --verify --trust FILE KEY\n",
+                "note: the validator keys came from the responding node. To avoid trusting a single node, save them once and pass the file:\n      maree-db-cli tamperlock checkpoint FILE; maree-db-cli get --verify --trust FILE KEY\n",
             );
         }
         Ok(answer.exists.then_some(v1::Item {

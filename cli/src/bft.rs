@@ -1,4 +1,4 @@
-//! The commands `cluster bft` and `cluster guard`, and what other commands show of BFT mode.
+//! The `cluster bft` and `cluster guard` commands, and the BFT mode output of other commands.
 
 use crate::failure::{Exit, Failure};
 use crate::kv::base64;
@@ -21,7 +21,7 @@ pub async fn get_bft(connection: &Connection) -> Result<v1::BftStatus, Failure> 
     Ok(asked.await?.into_inner())
 }
 
-/// `cluster bft`
+/// Runs `cluster bft`.
 pub async fn status(connection: &Connection, format: Format) -> Result<Exit, Failure> {
     let status = get_bft(connection).await?;
     let shown = match format {
@@ -51,7 +51,7 @@ fn row(status: &v1::BftStatus, validator: &v1::Validator) -> Vec<String> {
         .to_owned()
     };
     let voted = validator.last_heights.iter().filter(|voted| **voted).count();
-    let passed_over = if validator.is_passed_over { "; passed over as proposer" } else { "" };
+    let passed_over = if validator.is_passed_over { "; skipped as proposer" } else { "" };
     vec![
         validator.name.clone(),
         thousands(validator.height),
@@ -68,7 +68,7 @@ fn screen(status: &v1::BftStatus) -> String {
     if status.validators.is_empty() {
         return out;
     }
-    let proposer = status.proposer.as_deref().unwrap_or("nobody");
+    let proposer = status.proposer.as_deref().unwrap_or("no validator");
     let next = match status.round {
         Some(round) => format!("round {round}, {proposer} proposes"),
         None => format!("nothing to decide, {proposer} proposes next"),
@@ -87,49 +87,50 @@ fn screen(status: &v1::BftStatus) -> String {
     );
     for guard in &status.guards {
         let keys: Vec<String> = guard.keys.iter().map(|key| base64(key)).collect();
-        out += &format!("Guard of '{}': {}\n", readable(&guard.prefix), keys.join(" "));
+        out += &format!("Guard on '{}': {}\n", readable(&guard.prefix), keys.join(" "));
     }
     out + &pending(status)
 }
 
-/// The changes that wait, a line each.
+/// Formats the changes that are awaiting approval, one per line.
 fn pending(status: &v1::BftStatus) -> String {
     let lines = status.pending.iter().map(|change| {
         let (by, quorum) = (&change.approved_by, status.quorum);
-        format!("Waits for approvals, {} of {quorum} ({}): {}\n", by.len(), by.join(", "), change.text)
+        format!("Awaiting approvals, {} of {quorum} ({}): {}\n", by.len(), by.join(", "), change.text)
     });
     lines.collect::<Vec<_>>().concat()
 }
 
-/// Says that this node has approved a change that needs more approvals.
+/// Reports that this node has approved a change that still needs more approvals.
 pub fn approved(status: &v1::BftStatus, format: Format) -> Result<Exit, Failure> {
     if format == Format::Json {
         return output::json(status);
     }
     output::line(&format!(
-        "{} approves it for an hour. It takes effect when {} validators do: run the same command on the others.\n{}",
+        "{} approved the change; the approval is valid for one hour. The change takes effect once {} validators approve it: run the same command on the others.\n{}",
         status.observed_by,
         status.quorum,
         pending(status).trim_end()
     ))
 }
 
-/// Guards keys.
+/// Require signed writes for a key prefix.
 #[derive(Args)]
 pub struct Guard {
-    /// The beginning of the keys; '' for all.
+    /// Key prefix to guard. Use '' for all keys.
     prefix: OsString,
-    /// A public key that may sign writes there, as 'key show' prints it; repeatable. They replace those that the guard has.
+    /// Public key that may sign writes under the prefix, as printed by 'key show'. Can be repeated. Replaces the
+    /// guard's current keys.
     #[arg(long, value_name = "PUBLIC_KEY", value_parser = public_key, required_unless_present = "end")]
     key: Vec<[u8; 32]>,
-    /// Ends the guard.
+    /// Remove the guard.
     #[arg(long, conflicts_with = "key")]
     end: bool,
 }
 
 fn public_key(text: &str) -> Result<[u8; 32], &'static str> {
     let key = STANDARD.decode(text.trim()).ok().and_then(|key| key.try_into().ok());
-    key.ok_or("32 bytes in base64 are wanted, as from: maree-db-cli key show FILE")
+    key.ok_or("expected 32 bytes in base64, as printed by: maree-db-cli key show FILE")
 }
 
 impl Guard {
@@ -149,9 +150,9 @@ impl Guard {
         }
         let prefix = readable(&request.prefix);
         output::line(&if self.end {
-            format!("The guard of '{prefix}' has ended.")
+            format!("The guard on '{prefix}' was removed.")
         } else {
-            format!("Keys that begin with '{prefix}' take signed writes only.")
+            format!("Keys with the prefix '{prefix}' accept only signed writes.")
         })
     }
 }

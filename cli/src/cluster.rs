@@ -1,4 +1,4 @@
-//! The commands `cluster status`, `elections`, `monitor`, `transfer-leadership` and so on.
+//! The `cluster` command and its subcommands, such as `status`, `elections` and `transfer-leadership`.
 
 use crate::bft;
 use crate::failure::{Exit, Failure};
@@ -14,97 +14,99 @@ use mareedb_client::Connection;
 use mareedb_client::Repeat;
 use std::time::{Duration, SystemTime};
 
-/// Commands about the cluster.
+/// Subcommands of `cluster`.
 #[derive(Subcommand)]
 pub enum Command {
-    /// Verdict, leader, members, lag; exit code 0 healthy, 10 degraded, 11 no quorum or forming.
+    /// Show the cluster's health, leader, members and lag. Exit codes: 0 healthy, 10 degraded, 11 no quorum or forming.
     Status,
-    /// The last elections.
+    /// Show recent leader elections.
     Elections,
-    /// In BFT mode: the validators, their votes, and evidence against them. Exit codes as of status.
+    /// In BFT mode, show the validators, their votes and any evidence against them. Uses the same exit codes as status.
     Bft,
-    /// In BFT mode: lets only signed writes change the keys with a prefix. Run it on a quorum of the validators.
+    /// In BFT mode, require signed writes for a key prefix. Run this on a quorum of the validators.
     Guard(bft::Guard),
-    /// The members, refreshed until Ctrl-C, also while no node answers.
+    /// Show a live view of the members until Ctrl-C. Keeps running even if no node responds.
     Monitor {
-        /// Time between two looks.
+        /// Time between refreshes.
         #[arg(long, default_value = "2s", value_parser = crate::duration, allow_hyphen_values = true)]
         interval: Duration,
-        /// Looks so many times, then ends; 0: for ever.
+        /// Exit after this many refreshes. Use 0 to run until interrupted.
         #[arg(long, default_value_t = 0)]
         count: u64,
     },
-    /// Moves leadership to another node.
+    /// Transfer leadership to another node.
     TransferLeadership {
-        /// Name of the node; without it the one with the longest log.
+        /// Name of the target node. Defaults to the node with the longest log.
         #[arg(long)]
         to: Option<String>,
     },
-    /// Waits until a node is back after a restart or an upgrade, and the cluster is healthy.
+    /// Wait until a node has rejoined after a restart or an upgrade, and the cluster is healthy.
     Wait {
-        /// Waits for nothing but a healthy cluster.
+        /// Wait only for the cluster to be healthy.
         #[arg(long)]
         healthy: bool,
-        /// Name of the node; without it all of them.
+        /// Name of the node to wait for. Defaults to all nodes.
         #[arg(long)]
         node: Option<String>,
-        /// The version that it has to run.
+        /// Version that the node must be running.
         #[arg(long)]
         version: Option<String>,
-        /// Gives up after so long.
+        /// Maximum time to wait.
         #[arg(long, default_value = "10m", value_parser = crate::long_duration, allow_hyphen_values = true)]
         limit: Duration,
-        /// With --healthy: the same as --limit. Otherwise how long a request may take, as in other commands.
+        /// Request timeout, as in other commands. With --healthy, this is an alias for --limit.
         #[arg(long, value_parser = crate::long_duration, allow_hyphen_values = true)]
         timeout: Option<Duration>,
     },
-    /// Adds a node, which is started and waits; returns once it has the data. After an interruption it can be given again.
+    /// Add a running node that is waiting to join, and wait until it has synced the data. Safe to rerun after an
+    /// interruption.
     AddNode {
-        /// `HOST:7001` of the node, or its name to cancel.
+        /// Address of the node, as `HOST:7001`. With --cancel, the node's name is also accepted.
         addr: String,
-        /// Name of the member whose place it takes, since that one is lost for good.
+        /// Name of a permanently lost member that the new node replaces.
         #[arg(long, value_name = "NAME")]
         replace: Option<String>,
-        /// The node never votes: it serves reads, and takes no dead member's place.
+        /// Add the node as a permanent non-voter. It serves reads and is never promoted to replace a failed member.
         #[arg(long)]
         reads_only: bool,
-        /// Takes back what is under way with this node.
+        /// Cancel the pending membership change for this node.
         #[arg(long, conflicts_with_all = ["replace", "reads_only"])]
         cancel: bool,
     },
-    /// Removes a member: hands over what it has, then it is gone.
+    /// Remove a member after moving its leadership and partitions to other nodes.
     RemoveNode {
-        /// Its name.
+        /// Name of the node.
         name: String,
-        /// It is gone for good, and not waited for.
+        /// Do not wait for the node. Use this only if it is permanently lost.
         #[arg(long)]
         force: bool,
     },
-    /// Changes of the members that are under way.
+    /// List the membership changes in progress.
     Jobs,
-    /// Moves leadership and new clients away from a node before it is stopped. A restart ends that.
+    /// Move leadership and new clients away from a node before stopping it. Restarting the node clears the drain.
     Drain {
-        /// Its name.
+        /// Name of the node.
         name: String,
-        /// Only says whether the others could go on without it.
+        /// Only check whether the cluster could continue without the node.
         #[arg(long)]
         dry_run: bool,
-        /// With spread partitions: does not wait until they have moved to the other nodes. For a short stop, as in an upgrade.
+        /// Do not wait for spread partitions to move to other nodes. Use this for a short stop, such as an upgrade.
         #[arg(long)]
         no_wait: bool,
     },
-    /// Takes a drain back.
+    /// Return a drained node to service.
     Undrain {
-        /// Its name.
+        /// Name of the node.
         name: String,
     },
-    /// Finishes an upgrade, when all nodes run the new release: none of them can go back from then on.
+    /// Finalize an upgrade once all nodes run the new release. No node can be downgraded afterwards.
     ///
-    /// In BFT mode, run it on a quorum of the nodes.
+    /// In BFT mode, run this on a quorum of the nodes.
     Finalize,
 }
 
-/// Requests the cluster's status from a node: from the next one if that belongs to no cluster, as after its removal.
+/// Requests the cluster status. Tries the next endpoint if a node belongs to no cluster, for example because it was
+/// removed.
 pub async fn get_status(connection: &Connection) -> Result<v1::ClusterStatusResponse, Failure> {
     let mut first = None;
     for _ in 0..connection.endpoints().len() {
@@ -123,10 +125,10 @@ pub async fn get_status(connection: &Connection) -> Result<v1::ClusterStatusResp
         first.get_or_insert(status);
         connection.next_endpoint();
     }
-    first.ok_or_else(|| Failure::Usage("no endpoint is given".into()))
+    first.ok_or_else(|| Failure::Usage("no endpoint specified: use --endpoint HOST:7001".into()))
 }
 
-/// A status as the JSON document of the REST API.
+/// Converts a cluster status to the JSON document of the REST API.
 pub fn document(status: &v1::ClusterStatusResponse) -> Result<ClusterStatus, Failure> {
     ClusterStatus::from_proto(status, Encoding::Base64).map_err(|error| Failure::Local(error.to_string()))
 }
@@ -153,7 +155,7 @@ impl Command {
                     return awaited.run(&connection, format).await;
                 }
                 if let Some(timeout) = timeout.filter(|timeout| *timeout > crate::TIMEOUT_MAX) {
-                    let why = "a request may take 60s at most: --limit says how long to wait";
+                    let why = "the request timeout cannot exceed 60s: use --limit to set how long to wait";
                     return Err(Failure::Usage(format!("--timeout {timeout:?}: {why}")));
                 }
                 awaited.run(&connection, format).await
@@ -189,17 +191,17 @@ async fn status(connection: &Connection, format: Format) -> Result<Exit, Failure
     output::verdict(shown, exit)
 }
 
-/// The host of `ip:port`.
+/// Returns the host part of `ip:port`.
 pub fn host(addr: &str) -> &str {
     addr.rsplit_once(':').map_or(addr, |(host, _)| host)
 }
 
-/// The first lines in Raft mode.
-/// Whether the node that has answered was removed from its cluster.
+/// Returns whether the responding node has been removed from its cluster.
 pub fn is_removed(status: &v1::ClusterStatusResponse) -> bool {
     status.reasons.iter().any(|reason| reason.code == "REMOVED")
 }
 
+/// Formats the status summary in Raft mode.
 fn raft_lines(status: &v1::ClusterStatusResponse) -> String {
     let mut out = format!("Cluster: {}\n", status.verdict.to_uppercase().replace('_', " "));
     let leader = status.members.iter().find(|member| Some(&member.name) == status.leader.as_ref());
@@ -222,13 +224,13 @@ fn raft_lines(status: &v1::ClusterStatusResponse) -> String {
     let voters = voters.filter(|member| member.role != learner).count();
     match status.verdict.parse::<Verdict>() {
         Ok(Verdict::Degraded) if status.reasons.iter().any(|reason| reason.code == "RESTORING") => {
-            out.push_str("Cluster not operational until the restore is whole.\n");
+            out.push_str("Cluster not operational until the restore is complete.\n");
         }
         Ok(Verdict::Healthy | Verdict::Degraded) => {
             out.push_str(&format!("Cluster operational. Quorum: {}/{}.\n", status.quorum, voters));
         }
         Ok(Verdict::Forming) => out.push_str("Cluster is forming.\n"),
-        // The node is in no cluster, or does not know its members.
+        // The node belongs to no cluster, or does not know the members.
         _ if status.members.is_empty() => {}
         _ => out.push_str(&format!(
             "Cluster not operational: writes and linearizable reads wait. Quorum: {}/{}.\n",
@@ -238,12 +240,12 @@ fn raft_lines(status: &v1::ClusterStatusResponse) -> String {
     out
 }
 
-/// The first lines in BFT mode.
+/// Formats the status summary in BFT mode.
 fn bft_lines(status: &v1::ClusterStatusResponse, bft: &v1::BftStatus) -> String {
     let promise = if bft.is_safe {
         "All safety properties guaranteed."
     } else if bft.has_quorum {
-        "Safety is in doubt: too few validators are known to be sound, or copies differ."
+        "Safety is not guaranteed: too few validators are known to be healthy, or replicas have diverged."
     } else {
         "Cluster not operational: writes and linearizable reads wait."
     };
@@ -260,9 +262,9 @@ fn bft_lines(status: &v1::ClusterStatusResponse, bft: &v1::BftStatus) -> String 
 
 fn screen(status: &v1::ClusterStatusResponse) -> String {
     let mut out = match &status.bft {
-        // Its verdict is no_quorum, because it serves nothing.
+        // A removed node reports `no_quorum` because it serves no requests, regardless of the cluster's health.
         _ if is_removed(status) => {
-            format!("Cluster: UNKNOWN ({} is no longer a member: ask another node)\n", status.observed_by)
+            format!("Cluster: UNKNOWN ({} is no longer a member: query another node)\n", status.observed_by)
         }
         Some(bft) => bft_lines(status, bft),
         None => raft_lines(status),
@@ -283,7 +285,8 @@ fn screen(status: &v1::ClusterStatusResponse) -> String {
     out
 }
 
-/// A reason with the steps that come with it, each command on a line of its own, to be copied. Released nodes send no steps.
+/// Formats a reason and its remediation steps, with each command on its own line for easy copying. Nodes of earlier
+/// releases send no steps.
 fn with_steps(reason: &v1::Reason) -> String {
     let mut out = format!("{}: {}\n", reason.code, reason.message);
     for step in &reason.steps {
@@ -326,7 +329,7 @@ fn election_table(answer: &v1::ElectionsResponse) -> String {
 async fn transfer(connection: &Connection, to: Option<String>, format: Format) -> Result<Exit, Failure> {
     let before = get_status(connection).await?;
     let request = v1::TransferLeadershipRequest { to: to.unwrap_or_default(), timeout_ms: 0 };
-    // Never sent again, since it might move the leadership once more.
+    // Never retry, because a duplicate request could transfer leadership a second time.
     let done = connection
         .call(Repeat::Never, |channel, timeout_ms| {
             let mut request = request.clone();

@@ -1,4 +1,4 @@
-//! The endpoints: from the command line, or from the configuration of this machine's node.
+//! Resolves the endpoints from the command line or from the local node's configuration.
 
 use crate::failure::Failure;
 use crate::output;
@@ -7,29 +7,30 @@ use std::io::{Error, ErrorKind};
 use std::path::Path;
 
 const DEFAULT: &str = "127.0.0.1:7001";
-/// The configuration of this machine's node.
+/// Default path of the local node's configuration file.
 pub const FILE: &str = "/etc/mareedb/maree-db.toml";
 
-/// The nodes that a command talks to.
+/// The nodes that a command connects to.
 #[derive(Debug)]
 pub struct Target {
-    /// Each `HOST:PORT`.
+    /// Endpoints in `HOST:PORT` form.
     pub endpoints: Vec<String>,
-    /// Whether the user has named them.
+    /// Whether the user specified the endpoints explicitly.
     pub is_given: bool,
-    /// Whether one was written with `https://`.
+    /// Whether any endpoint has the `https://` scheme.
     pub is_https: bool,
-    /// Whether one was written with `http://`.
+    /// Whether any endpoint has the `http://` scheme.
     pub is_http: bool,
-    /// The configuration of this machine's node, if it can be used.
+    /// The local node's configuration, if it is readable and valid.
     pub local: Option<Config>,
 }
 
 impl Target {
-    /// The `given` endpoints, otherwise that of the configuration `config`, of this machine's configuration, or the default.
+    /// Resolves the target from the first available source: the `given` endpoints, the `config` file, the default
+    /// configuration file, or the default endpoint.
     ///
     /// # Errors
-    /// An endpoint is malformed, or none is given and the configuration cannot be used.
+    /// Returns an error if an endpoint is malformed, or if none is given and the configuration is unusable.
     pub fn new(given: &[String], config: Option<&Path>) -> Result<Target, Failure> {
         let file = config.unwrap_or(Path::new(FILE));
         if !given.is_empty() {
@@ -40,10 +41,10 @@ impl Target {
         Ok(Target { endpoints, ..Target::given(given, local)? })
     }
 
-    /// The `given` endpoints, which may be none.
+    /// Creates a target from the `given` endpoints, which may be empty.
     ///
     /// # Errors
-    /// One is malformed.
+    /// Returns an error if an endpoint is malformed.
     pub fn given(given: &[String], local: Option<Config>) -> Result<Target, Failure> {
         let has = |scheme| given.iter().any(|text| text.contains(scheme));
         Ok(Target {
@@ -56,15 +57,15 @@ impl Target {
     }
 }
 
-/// Completes `HOST` or `HOST:PORT`.
+/// Normalizes `HOST` or `HOST:PORT` to `HOST:PORT`, adding the default port if needed.
 pub fn endpoint(text: &str) -> Result<String, Failure> {
     let bad =
-        || Failure::Usage(format!("'{text}' is no endpoint: write HOST or HOST:PORT, for example 192.168.1.10:7001"));
-    // Quotes may come from a file, and a scheme and a slash from a browser.
+        || Failure::Usage(format!("'{text}' is not a valid endpoint: use HOST or HOST:PORT, for example 192.168.1.10:7001"));
+    // Tolerate quotes copied from a file, and a scheme and trailing slash copied from a browser.
     let text = text.trim().trim_matches(['"', '\'']);
     if text.is_empty() {
         return Err(Failure::Usage(format!(
-            "an endpoint is empty: --endpoint and the variable MAREEDB_ENDPOINT take HOST or HOST:PORT, for example {DEFAULT}"
+            "an endpoint is empty: --endpoint and MAREEDB_ENDPOINT expect HOST or HOST:PORT, for example {DEFAULT}"
         )));
     }
     let text = text.strip_prefix("http://").or(text.strip_prefix("https://")).unwrap_or(text);
@@ -72,7 +73,7 @@ pub fn endpoint(text: &str) -> Result<String, Failure> {
     if text.is_empty() || text.contains(['/', ' ', '@']) {
         return Err(bad());
     }
-    // [::1]:7001, [::1], ::1, host:7001, host
+    // The accepted forms are [::1]:7001, [::1], ::1, host:7001 and host.
     let with_port = match text.strip_prefix('[') {
         Some(rest) => match rest.split_once(']') {
             Some((_, "")) => format!("{text}:{}", mareedb_api::GRPC_PORT),
@@ -92,7 +93,8 @@ pub fn endpoint(text: &str) -> Result<String, Failure> {
     }
 }
 
-/// A configuration; `None`: the default endpoint is asked. `named`: by the user, so that it must exist.
+/// Loads a configuration, or returns `None` if the default endpoint should be used. The file must exist if the user
+/// specified it (`is_explicit`).
 fn configured(path: &Path, named: bool) -> Result<Option<Config>, Failure> {
     match std::fs::read_to_string(path) {
         Ok(text) => parse(&text, path).map(Some),
@@ -105,18 +107,19 @@ fn configured(path: &Path, named: bool) -> Result<Option<Config>, Failure> {
     }
 }
 
-/// For a file that cannot be read: the note with which the default is used.
+/// Decides whether to fall back to the default endpoint when the configuration cannot be read. Returns the note to
+/// print, if any.
 ///
 /// # Errors
-/// The default must not be used, since the file may name another node.
+/// Returns an error if falling back is unsafe, because the file may refer to a different node.
 fn unreadable(path: &Path, named: bool, error: &Error) -> Result<Option<String>, Failure> {
     let why = format!("{}: cannot be read: {error}", path.display());
     match error.kind() {
         // There is no node on this machine.
         ErrorKind::NotFound if !named => Ok(None),
-        // Only the node's user may read it, and most nodes listen on the default address.
+        // Only the node's user may read the file, and most nodes listen on the default address.
         ErrorKind::PermissionDenied if !named => Ok(Some(format!(
-            "note: {why}; {DEFAULT} is asked. --endpoint HOST:7001 or MAREEDB_ENDPOINT names a node.\n"
+            "note: {why}; using {DEFAULT}. To select a node, use --endpoint HOST:7001 or MAREEDB_ENDPOINT.\n"
         ))),
         _ => Err(unusable(&why)),
     }
@@ -124,7 +127,7 @@ fn unreadable(path: &Path, named: bool, error: &Error) -> Result<Option<String>,
 
 fn unusable(why: &str) -> Failure {
     Failure::Usage(format!(
-        "{}\n       Without a configuration that can be read, name a node with --endpoint HOST:7001 or MAREEDB_ENDPOINT.",
+        "{}\n       Fix the configuration, or specify a node with --endpoint HOST:7001 or MAREEDB_ENDPOINT.",
         why.replace('\n', "\n       ")
     ))
 }
@@ -133,7 +136,7 @@ fn parse(text: &str, path: &Path) -> Result<Config, Failure> {
     mareedb_config::parse(text, &path.display().to_string()).map_err(|faults| unusable(&faults.to_string()))
 }
 
-/// The endpoint at which this machine reaches the node with these settings.
+/// Returns the endpoint at which local clients reach a node with this configuration.
 pub fn node_endpoint(config: &Config) -> String {
     let host = match (&config.server.advertise_addr, config.server.listen_addr.as_str()) {
         (Some(addr), _) => addr.clone(),
@@ -201,7 +204,7 @@ mod tests {
                 assert!(why.contains(part), "{why}");
             }
         }
-        // It is not read when an endpoint is given.
+        // An invalid configuration is ignored when an endpoint is given.
         let given = endpoints(&["db1".to_owned()], Some(&path)).unwrap();
         assert_eq!(given, ["db1:7001"]);
         std::fs::write(&path, b"\xff").unwrap();

@@ -1,4 +1,4 @@
-//! The options that say whom the command line trusts and who it is, and the connection that follows from them (docs/cli.md).
+//! TLS and authentication options, and the connection settings derived from them. See docs/cli.md.
 
 use crate::config::{self, Target};
 use crate::failure::Failure;
@@ -8,32 +8,34 @@ use mareedb_client::{Connection, Credentials, Security};
 use mareedb_config::{ADMIN_SOCKET, Config, TlsMode};
 use std::path::{Path, PathBuf};
 
-/// The file with the CAs that `cert install` writes, beside the node's certificate.
+/// Name of the CA file that `cert install` writes next to the node's certificate.
 pub const CA_FILE: &str = "ca.pem";
 
 #[derive(Args, Clone, Default)]
-#[command(next_help_heading = "TLS and users")]
+#[command(next_help_heading = "TLS and authentication")]
 pub struct Options {
-    /// Uses TLS, and trusts the CAs in this file. Also: MAREEDB_CA.
+    /// Use TLS and trust the CAs in this file. Can also be set with MAREEDB_CA.
     #[arg(long, global = true, value_name = "FILE")]
     ca: Option<PathBuf>,
-    /// Asks as the user of this file, which `cert issue --user` has made. Also: MAREEDB_CERT.
+    /// Authenticate with this certificate file, created by `cert issue --user`. Can also be set with MAREEDB_CERT.
     #[arg(long, global = true, value_name = "FILE")]
     cert: Option<PathBuf>,
-    /// Asks as this user, with the password of MAREEDB_PASSWORD or of the keyboard. Also: MAREEDB_USER. A token: MAREEDB_TOKEN.
+    /// Authenticate as this user, with the password from MAREEDB_PASSWORD or a prompt. Can also be set with
+    /// MAREEDB_USER. To use a token, set MAREEDB_TOKEN.
     #[arg(long, global = true, value_name = "USER")]
     login: Option<String>,
-    /// A file with CA and credentials; ~/.config/mareedb/credentials.toml without it. Also: MAREEDB_CREDENTIALS.
+    /// Read the CA and credentials from this file instead of ~/.config/mareedb/credentials.toml. Can also be set with
+    /// MAREEDB_CREDENTIALS.
     #[arg(long, global = true, value_name = "FILE")]
     credentials: Option<PathBuf>,
 }
 
-/// What a command is about.
+/// The kind of access that a command needs.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Work {
-    /// Keys, which no node serves on its socket.
+    /// Access to keys, which nodes do not serve on the admin socket.
     Keys,
-    /// The node or its cluster.
+    /// Administration of the node or its cluster.
     Administration,
 }
 
@@ -41,7 +43,7 @@ fn usage(error: impl ToString) -> Failure {
     Failure::Usage(error.to_string())
 }
 
-/// The CAs of this machine's node. Who may not read its configuration looks where they are by default.
+/// Returns the local node's CA file. Uses the default location if the configuration is not readable.
 fn local_ca(local: Option<&Config>) -> Option<PathBuf> {
     let tls = local.map(|config| config.tls.clone());
     if tls.as_ref().is_some_and(|tls| tls.mode == TlsMode::Off) {
@@ -61,15 +63,15 @@ impl Options {
         };
         let mut all = given.or(Credentials::find(self.credentials.as_deref()).map_err(usage)?);
         if let (Some(user), None) = (&all.user, &all.password) {
-            all.password = password::ask(&format!("Password of {user}: "));
+            all.password = password::ask(&format!("Password for {user}: "));
         }
         Ok(all)
     }
 
-    /// How the nodes of a target are reached.
+    /// Returns the TLS settings and credentials for connecting to `target`.
     ///
     /// # Errors
-    /// A file cannot be used, or the credentials are not whole.
+    /// Returns an error if a file is unusable or the credentials are incomplete.
     pub fn security(&self, target: &Target, work: Work) -> Result<Security, Failure> {
         let (mut credentials, local) = (self.credentials()?, target.local.as_ref());
         let is_told = credentials.ca.is_some() || credentials.cert.is_some();
@@ -91,7 +93,8 @@ impl Options {
     }
 }
 
-/// Whether other members may refuse what this connection is allowed: the rights of a node's socket hold there alone.
+/// Returns whether other members may deny requests that are allowed on this connection. The permissions of an admin
+/// socket apply only to its own node.
 pub async fn has_own_rights(connection: &Connection) -> Result<bool, Failure> {
     if !connection.security().has_socket() {
         return Ok(false);

@@ -1,4 +1,4 @@
-//! The whole cluster on one page, and its history. Nodes of earlier releases know neither.
+//! Requests the cluster overview and history that the console shows. Nodes of earlier releases support neither.
 
 use crate::failure::Failure;
 use mareedb_api::{ErrorCode, v1};
@@ -6,20 +6,21 @@ use mareedb_client::Connection;
 use mareedb_client::Repeat;
 use tonic::Response;
 
-/// The cluster as a node sees it; `None`: that node's release does not tell.
+/// Requests a node's view of the cluster. Returns `None` if the node's release does not support the request.
 ///
 /// # Errors
-/// No node answers, or one refuses.
+/// Returns an error if no node responds or the request is rejected.
 pub async fn overview(connection: &Connection) -> Result<Option<v1::Overview>, Failure> {
     let asked = connection
         .call(Repeat::Read, async |channel, _| Connection::cluster(channel).overview(v1::OverviewRequest {}).await);
     if_known(asked.await.map_err(Failure::from))
 }
 
-/// What happened in a window: 10m, 1h, 6h or 7d; `None`: that node's release does not tell.
+/// Requests the history for a time window: 10m, 1h, 6h or 7d. Returns `None` if the node's release does not support the
+/// request.
 ///
 /// # Errors
-/// No node answers, or one refuses.
+/// Returns an error if no node responds or the request is rejected.
 pub async fn history(connection: &Connection, window: &str) -> Result<Option<v1::History>, Failure> {
     let asked = connection.call(Repeat::Read, async |channel, _| {
         let window = window.to_owned();
@@ -28,7 +29,7 @@ pub async fn history(connection: &Connection, window: &str) -> Result<Option<v1:
     if_known(asked.await.map_err(Failure::from))
 }
 
-/// The answer, unless the node does not know the request.
+/// Returns the response, or `None` if the node does not support the request.
 pub fn if_known<T>(asked: Result<Response<T>, Failure>) -> Result<Option<T>, Failure> {
     match asked {
         Ok(answer) => Ok(Some(answer.into_inner())),

@@ -1,4 +1,4 @@
-//! The command `debug bundle`: one file with what somebody needs to help, without keys and values.
+//! The `debug bundle` command, which collects diagnostics into one archive that contains no keys or values.
 
 use crate::cluster::{document, get_status};
 use crate::config::node_endpoint;
@@ -24,36 +24,37 @@ use std::time::{Duration, SystemTime};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::task::LocalSet;
 
-/// Time for one answer of a node. While another one does not answer, a history takes two seconds.
+/// Timeout for one request. A history request takes two seconds while another node is unresponsive.
 const LIMIT: Duration = Duration::from_secs(5);
-/// Time for the journal, and the most that is taken of it.
+/// Timeout for reading the systemd journal.
 const JOURNAL_LIMIT: Duration = Duration::from_secs(20);
 const JOURNAL_BYTES_MAX: u64 = 64 << 20;
-/// The windows of the history.
+/// Time windows for which the history is collected.
 const WINDOWS: [&str; 4] = ["10m", "1h", "6h", "7d"];
-/// Fields with keys of users, or with sentences that may name one, by the message that they are in.
+/// Fields that contain or may quote user keys, grouped by the JSON pointer of their parent.
 const KEY_FIELDS: [(&str, &[&str]); 4] = [
     ("/groups", &["start", "end"]),
     ("/partitions/items", &["start", "end"]),
     ("/slow/items", &["key", "text"]),
     ("/slow", &["text"]),
 ];
-/// A setting whose name has one of these words is left out. There is none in this version.
+/// Settings whose names contain one of these words are omitted. This version has no such setting.
 const SECRET_WORDS: [&str; 5] = ["secret", "password", "token", "private", "credential"];
 
-/// Commands for those who look for a fault.
+/// Subcommands of `debug`.
 #[derive(Subcommand)]
 pub enum Command {
-    /// Writes one .tar.gz with status, history, metrics, journal and settings, without keys and values.
+    /// Write a .tar.gz archive with the status, history, metrics, journal and settings. It contains no keys or values.
     Bundle {
-        /// The file, which must not exist; without it maree-db-debug-TIME.tar.gz in this directory.
+        /// Output file, which must not exist. Defaults to maree-db-debug-TIME.tar.gz in the current directory.
         #[arg(value_name = "FILE")]
         file: Option<PathBuf>,
     },
 }
 
 impl Command {
-    /// `settings`: the configuration of this machine's node; `endpoints`: the nodes that were named.
+    /// Runs the subcommand. `settings` is the path of the local node's configuration file, and `endpoints` lists the
+    /// nodes that the user specified.
     pub async fn run(
         self,
         settings: &Path,
@@ -69,7 +70,7 @@ impl Command {
         let mut interrupted = listen(SignalKind::interrupt())?;
         let mut terminated = listen(SignalKind::terminate())?;
         let mut bundle = Bundle::default();
-        // What was begun is removed with `to`.
+        // On an early return, dropping `archive_file` removes the incomplete file.
         tokio::select! {
             () = bundle.collect(settings, endpoints, security) => {}
             _ = interrupted.recv() => return Ok(Exit::Interrupted),
@@ -82,13 +83,13 @@ impl Command {
         }
         let mut text = format!("{} ({}), without keys and values.\n", path.display(), size(bytes));
         for Missing { what, why } in missing {
-            text.push_str(&format!("Not in it: {what}: {why}\n"));
+            text.push_str(&format!("Not included: {what}: {why}\n"));
         }
         output::bytes(text.as_bytes())
     }
 }
 
-/// The file that is written: only its owner may read it. It is removed unless it becomes whole.
+/// The output file, readable only by its owner. It is removed on drop unless it was written completely.
 struct Target {
     path: PathBuf,
     file: File,
@@ -101,7 +102,7 @@ impl Target {
             OpenOptions::new().write(true).create_new(true).mode(0o600).open(&path).map_err(|error| {
                 match error.kind() {
                     ErrorKind::AlreadyExists => Failure::Usage(format!(
-                        "{} exists already, and is left as it is: name another file",
+                        "{} already exists and was left unchanged: choose another name",
                         path.display()
                     )),
                     _ => Failure::Local(format!("{}: {error}", path.display())),
@@ -126,14 +127,14 @@ impl Drop for Target {
     }
 }
 
-/// What could not be had.
+/// An item that could not be collected.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 struct Missing {
     what: String,
     why: String,
 }
 
-/// The files so far.
+/// The files collected so far.
 #[derive(Default)]
 struct Bundle {
     files: Vec<(String, Vec<u8>)>,
@@ -142,10 +143,10 @@ struct Bundle {
 
 impl Bundle {
     async fn collect(&mut self, settings: &Path, given: Vec<String>, security: Security) {
-        progress("this machine is checked");
+        progress("checks of this machine");
         self.add("doctor.json", Ok(&doctor::report(settings, &given, &security).await));
         self.settings(settings);
-        progress("the journal's last hour");
+        progress("the last hour of the journal");
         let journal = tokio::task::spawn_blocking(journal).await;
         let journal = journal.unwrap_or_else(|error| Err(error.to_string()));
         self.put("journal.txt", journal);
@@ -156,29 +157,29 @@ impl Bundle {
             endpoints.push(node_endpoint(&config));
             endpoints.extend(config.cluster.peers);
         }
-        // Each endpoint gets its share of the time.
+        // The timeout is divided among the endpoints, so scale it by their number.
         let count = u32::try_from(endpoints.len()).unwrap_or(1);
         let connection = Connection::secured(endpoints, LIMIT * count, security);
-        progress("the cluster's status");
+        progress("cluster status");
         let status = get_status(&connection).await;
         let documents =
             status.as_ref().map_err(why).and_then(|status| document(status).map_err(|failure| why(&failure)));
         self.add("cluster/status.json", documents.as_ref().map_err(String::clone));
         self.versions(status.as_ref().ok());
         let Ok(status) = status else {
-            let why = "no node answers";
+            let why = "no node responded";
             self.miss("cluster/overview.json, cluster/history-*.json, cluster/tamperlock.json, nodes/", why);
             return;
         };
-        progress("the cluster's overview and history");
+        progress("cluster overview and history");
         Box::pin(self.views(&connection)).await;
-        progress("the nodes");
+        progress("node status and metrics");
         self.nodes(&connection, &status).await;
     }
 
-    /// What a node knows of the whole cluster. All is asked for at once.
+    /// Collects the cluster-wide documents concurrently.
     async fn views(&mut self, connection: &Connection) {
-        // Each with its own choice of the endpoint.
+        // Use separate connections, so that each request fails over independently.
         let [one, two, three, four, five, six] = std::array::from_fn(|_| connection.with([]));
         let [minutes, hour, hours, days] = WINDOWS;
         let (overview, minutes, hour, hours, days, chains) = tokio::join!(
@@ -197,12 +198,12 @@ impl Bundle {
         }
     }
 
-    /// What the nodes tell of themselves. All are asked at once, and one that does not answer holds up no other.
+    /// Collects the documents of all nodes concurrently, so that an unresponsive node does not delay the others.
     async fn nodes(&mut self, connection: &Connection, status: &v1::ClusterStatusResponse) {
         let asking = LocalSet::new();
         let parts = status.members.iter().cloned().map(|mut member| {
             if connection.security().has_socket() && member.name == status.observed_by {
-                // The socket serves both protocols.
+                // The admin socket serves both gRPC and REST.
                 (member.addr, member.rest_addr) = (connection.endpoint().into(), connection.endpoint().into());
             }
             let connection = connection.to(&member.addr, LIMIT);
@@ -228,7 +229,7 @@ impl Bundle {
         collected.await;
     }
 
-    /// What one node tells of itself.
+    /// Collects the status, elections and metrics of one node.
     async fn node(&mut self, member: &v1::Member, connection: &Connection) {
         let is_plain = |c: char| c.is_ascii_alphanumeric() || c == '-' || c == '_';
         let name = member.name.replace(|c| !is_plain(c), "_");
@@ -238,7 +239,7 @@ impl Bundle {
             .call(Repeat::Read, async |channel, _| Connection::node(channel).status(v1::NodeStatusRequest {}).await);
         match asked.await {
             Ok(node) => self.add(&file("node.json"), Ok(&NodeStatus::from(node.get_ref()))),
-            // It is not waited for again.
+            // Skip the remaining requests instead of waiting for this node again.
             Err(error) => return self.miss(&file(""), why(&error.into())),
         }
         let asked = connection.call(Repeat::Read, async |channel, _| {
@@ -251,7 +252,7 @@ impl Bundle {
         self.put(&file("metrics.txt"), metrics.map(|text| text.to_vec()));
     }
 
-    /// The settings as the node understands them: comments and unknown keys, which may hold anything, are not among them.
+    /// Adds the parsed settings. This excludes comments and unknown keys, which could contain anything.
     fn settings(&mut self, path: &Path) {
         match mareedb_config::load(path) {
             Ok(config) => self.add("settings.json", Ok(&config)),
@@ -272,7 +273,7 @@ impl Bundle {
         self.add("versions.json", Ok(&versions));
     }
 
-    /// Adds a document without keys and secrets, or why it is missing.
+    /// Adds a document with keys and secrets redacted, or records why it is missing.
     fn add<T: Serialize>(&mut self, name: &str, document: Result<&T, String>) {
         let text = document.and_then(|document| {
             let mut document = serde_json::to_value(document).map_err(|error| error.to_string())?;
@@ -296,7 +297,7 @@ impl Bundle {
         self.missing.push(Missing { what: what.to_owned(), why: words.join(" ") });
     }
 
-    /// The compressed archive, with what is missing as its first file.
+    /// Builds the compressed archive, with `missing.json` as its first file.
     fn into_archive(mut self, folder: &str) -> Result<Vec<u8>, Failure> {
         let missing = std::mem::take(&mut self.missing);
         self.add("missing.json", Ok(&missing));
@@ -313,7 +314,7 @@ impl Bundle {
             }
             archive.into_inner()?.finish()
         };
-        packed().map_err(|error| Failure::Local(format!("the archive: {error}")))
+        packed().map_err(|error| Failure::Local(format!("cannot create the archive: {error}")))
     }
 }
 
@@ -321,16 +322,16 @@ fn progress(what: &str) {
     output::to_stderr(&format!("collecting: {what}\n"));
 }
 
-/// An answer that released nodes do not give.
+/// Returns the response to a request that earlier releases do not support, or the reason why there is none.
 fn told<T>(answer: &Result<Option<T>, Failure>) -> Result<&T, String> {
     match answer {
         Ok(Some(answer)) => Ok(answer),
-        Ok(None) => Err("the node's release does not tell".into()),
+        Ok(None) => Err("not supported by the node's release".into()),
         Err(failure) => Err(why(failure)),
     }
 }
 
-/// The unit's last hour.
+/// Reads the last hour of the systemd unit's journal.
 fn journal() -> Result<Vec<u8>, String> {
     let arguments = [
         "--unit=mareedb",
@@ -338,17 +339,17 @@ fn journal() -> Result<Vec<u8>, String> {
         "--no-pager",
         "--quiet",
         "--output=short-iso-precise",
-        // The newest ones.
+        // Keep only the newest lines.
         "--lines=200000",
     ];
     let text = program::output("journalctl", &arguments, JOURNAL_BYTES_MAX, JOURNAL_LIMIT)?;
     if text.is_empty() {
-        return Err("it has nothing of the unit mareedb, or you may not read it".into());
+        return Err("the journal has no entries for the mareedb unit, or you do not have permission to read them".into());
     }
     Ok(text)
 }
 
-/// Why there is no answer, without what to do about it.
+/// Describes why a request failed, omitting the remedy for connection failures.
 fn why(failure: &Failure) -> String {
     match failure {
         Failure::NoConnection(tried) => {
@@ -421,11 +422,11 @@ mod tests {
         bundle.add("status", Ok(&document(&status).unwrap()));
         let texts = bundle.files.iter();
         let texts: Vec<_> = texts.map(|(_, text)| String::from_utf8_lossy(text)).collect();
-        // As text, and as the status has it, in base64.
+        // Check for the key both as text and in base64, which the status uses.
         for hidden in [key, "b3JkZXJz"] {
             assert!(!texts.concat().contains(hidden), "{texts:?}");
         }
-        assert!(texts[1].contains("\"took_us\": 4000"), "the rest stays");
+        assert!(texts[1].contains("\"took_us\": 4000"), "other fields must be preserved");
         assert!(texts[2].contains("\"id\": \"3\""), "{}", texts[2]);
     }
 

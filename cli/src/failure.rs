@@ -1,4 +1,4 @@
-//! Exit codes, which are an interface (docs/cli.md), and errors with their remedies.
+//! Errors with their remedies, and exit codes. The exit codes are a public interface; see docs/cli.md.
 
 use crate::output;
 use mareedb_api::{ApiError, ErrorCode, GRPC_PORT};
@@ -8,27 +8,27 @@ use std::process::ExitCode;
 /// Exit codes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Exit {
-    /// The command succeeded; of `cluster status`: the cluster is healthy.
+    /// The command succeeded. For `cluster status`, the cluster is healthy.
     Done = 0,
     /// The command failed.
     Failed = 1,
-    /// No node answered.
+    /// No node responded.
     NoConnection = 2,
     /// The cluster is degraded.
     Degraded = 10,
-    /// The cluster has no quorum, or, of `cluster status`, is still forming.
+    /// The cluster has no quorum or, for `cluster status`, is still forming.
     NoQuorum = 11,
-    /// `doctor` has found something wrong, or a proof is broken.
+    /// `doctor` found a problem, or a proof is invalid.
     Unwell = 12,
-    /// A proof cannot be had. Of a write with `--receipt`: the write itself is done.
+    /// A proof is unavailable. For a write with `--receipt`, the write itself succeeded.
     Unproved = 13,
-    /// The lock was lost while its command ran.
+    /// The lock was lost while its command was running.
     LockLost = 14,
-    /// Wrong arguments or configuration.
+    /// The arguments or the configuration are invalid.
     Usage = 64,
-    /// Ctrl-C while a change was followed or the monitor ran, as shells show it.
+    /// Ctrl-C interrupted the monitor or the wait for a change. This is the shell's code for SIGINT.
     Interrupted = 130,
-    /// SIGTERM or SIGHUP while the monitor had the terminal, as shells show the first.
+    /// SIGTERM or SIGHUP arrived while the monitor controlled the terminal. This is the shell's code for SIGTERM.
     Terminated = 143,
 }
 
@@ -38,33 +38,33 @@ impl From<Exit> for ExitCode {
     }
 }
 
-/// Why a command did not succeed.
+/// The reason why a command failed.
 #[derive(Debug)]
 pub enum Failure {
-    /// A node answered with an error.
+    /// A node responded with an error.
     Api(ApiError),
-    /// No node answered; each endpoint with the reason.
+    /// No node responded. Contains each endpoint with its error.
     NoConnection(Vec<(String, String)>),
-    /// Wrong arguments or configuration, which the parser does not notice.
+    /// The arguments or the configuration are invalid in a way that the parser does not detect.
     Usage(String),
-    /// An error of this machine, for example of a file.
+    /// A local error, such as a failed file operation.
     Local(String),
-    /// A proof does not hold.
+    /// A proof failed verification.
     Broken(String),
-    /// A proof cannot be had, which says nothing against the history.
+    /// A proof is unavailable, which is not evidence of tampering.
     Unproved(String),
-    /// Ctrl-C, while the nodes go on with what was begun.
+    /// The user pressed Ctrl-C. The cluster continues the operation in the background.
     Interrupted,
-    /// The reader of standard output has closed it: the command ends without an error.
+    /// The reader closed standard output. The command exits successfully.
     Closed,
-    /// The lock was lost, for this reason.
+    /// The lock was lost for the given reason.
     LockLost(String),
-    /// The command that was run has ended with this code, which is this one's, too; with a note in whole lines.
+    /// A child command failed. Contains the exit code to propagate and a note, which is empty or ends with a newline.
     Command(u8, String),
 }
 
 impl Failure {
-    /// The exit code.
+    /// Returns the [`Exit`] that corresponds to this failure.
     pub fn exit(&self) -> Exit {
         match self {
             Failure::LockLost(_) => Exit::LockLost,
@@ -80,7 +80,7 @@ impl Failure {
         }
     }
 
-    /// The exit code of the process.
+    /// Returns the process exit code, propagating that of a child command.
     pub fn exit_code(&self) -> ExitCode {
         match self {
             Failure::Command(code, _) => (*code).into(),
@@ -88,12 +88,12 @@ impl Failure {
         }
     }
 
-    /// Prints it to standard error.
+    /// Prints the failure to standard error.
     pub fn print(&self) {
         output::to_stderr(&self.text());
     }
 
-    /// The message for the user, in whole lines.
+    /// Returns the user-facing message, with every line terminated by a newline.
     pub fn text(&self) -> String {
         match self {
             Failure::Api(error) => {
@@ -104,7 +104,7 @@ impl Failure {
                 text
             }
             Failure::NoConnection(tried) => {
-                let mut text = String::from("error: no node answers\n");
+                let mut text = String::from("error: no node responded\n");
                 for (endpoint, why) in tried {
                     text.push_str(&format!("       {endpoint}: {why}\n"));
                 }
@@ -119,29 +119,29 @@ impl Failure {
             Failure::Broken(why) => format!("error: BROKEN PROOF: {}\n", indented(why)),
             Failure::Unproved(why) => format!("error: no proof: {}\n", indented(why)),
             Failure::Interrupted => {
-                "The change goes on without this command: maree-db-cli cluster jobs shows it.\n".into()
+                "The change continues in the background. To follow it, run maree-db-cli cluster jobs.\n".into()
             }
             Failure::Closed => String::new(),
         }
     }
 }
 
-/// What to do when these endpoints have not answered, each for its reason.
+/// Chooses a remedy based on the connection errors of the endpoints that were tried.
 fn way_out(tried: &[(String, String)]) -> &'static str {
     let of_tls = tried.iter().find_map(|(_, why)| why.strip_prefix(TLS_FAILS));
     match of_tls {
-        None => "Check that a node runs there (systemctl status mareedb), or name another with --endpoint HOST:7001.",
+        None => "Check that a node is running there (systemctl status mareedb), or specify another with --endpoint HOST:7001.",
         Some(why) if why.contains("that it was shown") => {
-            "That is your own certificate. Get a new one of the cluster's present CA: maree-db-cli cert renew FILE."
+            "The node rejected your client certificate. Get a new one from the cluster's current CA: maree-db-cli cert renew FILE."
         }
         Some(why) if why.contains("not valid for name") => {
-            "Ask by one of those names, or issue the node's certificate with this address: docs/tls.md."
+            "Connect using one of those names, or reissue the node's certificate with this address: see docs/tls.md."
         }
-        Some(_) => "maree-db-cli cert show HOST:7001 shows a node's certificate. --ca FILE names its CA: docs/tls.md.",
+        Some(_) => "Inspect the node's certificate with maree-db-cli cert show HOST:7001, and specify its CA with --ca FILE: see docs/tls.md.",
     }
 }
 
-/// Further lines stand below the first one's text.
+/// Indents continuation lines to align them with the text after `error: `.
 fn indented(text: &str) -> String {
     let lines: Vec<&str> = text.lines().map(str::trim_start).collect();
     lines.join("\n       ")
@@ -159,9 +159,7 @@ impl From<Error> for Failure {
             Error::Api(error) | Error::OutcomeUnknown { error, idempotency_key: None } => Failure::Api(error),
             Error::OutcomeUnknown { error, idempotency_key: Some(key) } => {
                 let remedy = format!(
-                    "Send the same command again, with --idempotency-key {key}\n       \
-                     It takes effect once: if it already did, you get the answer and the revision of that time. The key is kept for 5 minutes \
-                     from then on, or what limits.idempotency_ttl_ms says; after that, read the key to see what it holds."
+                    "Retry the same command with --idempotency-key {key}\n       The write is applied only once: if it already was, you get the original response and revision. The idempotency key is retained for 5 minutes after the write (limits.idempotency_ttl_ms); after that, read the key that you wrote to check its value."
                 );
                 Failure::Api(error.with_remedy(remedy))
             }
@@ -169,8 +167,7 @@ impl From<Error> for Failure {
             Error::NotGrpc(endpoint) => {
                 let host = endpoint.rsplit_once(':').map_or(&*endpoint, |(host, _)| host);
                 Failure::Usage(format!(
-                    "{endpoint} answers, and speaks no gRPC; nothing was done\n       If it is the REST port of a node, name that of gRPC \
-                     (cluster.consensus_port): --endpoint {host}:{GRPC_PORT}"
+                    "{endpoint} responded but is not a gRPC server; nothing was done\n       If this is a node's REST port, use its gRPC port (cluster.consensus_port) instead: --endpoint {host}:{GRPC_PORT}"
                 ))
             }
             Error::Other(why) => Failure::Local(why),
@@ -179,12 +176,12 @@ impl From<Error> for Failure {
 }
 
 impl Failure {
-    /// The failure of a command that can simply be run again, and has no option for an idempotency key.
+    /// Converts an error for a command that is safe to rerun and has no `--idempotency-key` option.
     pub fn repeatable(error: Error) -> Failure {
         match error {
             Error::OutcomeUnknown { error, .. } => {
                 let remedy =
-                    "See whether enough nodes are up (maree-db-cli cluster status), and run the command again.";
+                    "Check that enough nodes are up (maree-db-cli cluster status), and run the command again.";
                 Failure::Api(error.with_remedy(remedy))
             }
             error => error.into(),

@@ -1,4 +1,4 @@
-//! The commands `history` and `retention`: the past of a key, and how long the past is kept.
+//! The `history` and `retention` commands, which show a key's history and control how long it is retained.
 
 use crate::failure::{Exit, Failure};
 use crate::kv::bytes_of;
@@ -11,7 +11,7 @@ use mareedb_client::{Connection, Repeat};
 use std::ffi::OsString;
 use std::time::Duration;
 
-/// Shows a change in one line: time, revision, kind, key, value, the value before, and who made it.
+/// Prints a change on one line: time, revision, kind, key, value, previous value and user.
 pub fn show_change(change: &v1::Change, keys_only: bool, format: Format) -> Result<Exit, Failure> {
     if format == Format::Json {
         let document =
@@ -30,12 +30,12 @@ pub fn show_change(change: &v1::Change, keys_only: bool, format: Format) -> Resu
     output::line(&cells.join("\t"))
 }
 
-/// Shows the changes of a key.
+/// Show the history of a key.
 #[derive(Args)]
 pub struct History {
-    /// The key.
+    /// Key whose history to show.
     key: OsString,
-    /// At most so many; 0: all.
+    /// Maximum number of changes to show. Use 0 for no limit.
     #[arg(long, default_value_t = 0)]
     limit: u64,
 }
@@ -52,7 +52,7 @@ impl History {
             let page = page.await?.into_inner();
             if page.changes.is_empty() && request.before_revision == 0 {
                 let why =
-                    format!("the key '{}' does not exist, and has no history that is kept", readable(&request.key));
+                    format!("the key '{}' does not exist and has no retained history", readable(&request.key));
                 return Err(ApiError::new(ErrorCode::NotFound, why).into());
             }
             for change in &page.changes {
@@ -66,13 +66,13 @@ impl History {
     }
 }
 
-/// Shows or sets how long the past is kept.
+/// Show or set how long history is retained.
 #[derive(Args)]
 pub struct Retention {
-    /// The keys that begin with it.
+    /// Key prefix to set the retention for.
     #[arg(requires = "time")]
     prefix: Option<OsString>,
-    /// How long their past is kept from now on, for example 30d; 0: no longer than that of others.
+    /// How long to retain the prefix's history from now on, for example 30d. Use 0 to restore the default.
     #[arg(value_parser = crate::long_duration)]
     time: Option<Duration>,
 }
@@ -103,7 +103,7 @@ impl Retention {
         output::line(&format!("all keys: {}", back_to(kept.oldest_revision)))?;
         for it in &kept.prefixes {
             let time = humantime::format_duration(Duration::from_millis(it.history_ms));
-            output::line(&format!("'{}': {}, kept for {time}", readable(&it.prefix), back_to(it.oldest_revision)))?;
+            output::line(&format!("'{}': {}, retained for {time}", readable(&it.prefix), back_to(it.oldest_revision)))?;
         }
         Ok(Exit::Done)
     }

@@ -1,4 +1,4 @@
-//! A GET of the REST port, for what gRPC does not have.
+//! A minimal HTTP client for REST routes that have no gRPC equivalent.
 
 use http_body_util::{BodyExt, Empty, Limited};
 use hyper::Request;
@@ -9,13 +9,13 @@ use hyper_util::rt::TokioIo;
 use mareedb_client::Security;
 use std::time::Duration;
 
-/// The largest answer that is taken.
+/// Maximum size of a response body.
 const ANSWER_BYTES_MAX: usize = 64 << 20;
 
-/// The body of the answer.
+/// Sends a GET request and returns the response body.
 ///
 /// # Errors
-/// Nobody answers there within `limit`, or not with success.
+/// Returns an error if no successful response arrives within `limit`.
 pub async fn get(security: &Security, address: &str, path: &str, limit: Duration) -> Result<Bytes, String> {
     let asked = async {
         let stream = security.open(address, b"http/1.1").await.map_err(text)?;
@@ -32,7 +32,7 @@ pub async fn get(security: &Security, address: &str, path: &str, limit: Duration
     };
     match tokio::time::timeout(limit, asked).await {
         Ok(answer) => answer.map_err(|why| format!("{address}{path}: {why}")),
-        Err(_) => Err(format!("{address}{path}: no answer within {limit:?}")),
+        Err(_) => Err(format!("{address}{path}: no response within {limit:?}")),
     }
 }
 

@@ -1,4 +1,4 @@
-//! The commands `put`, `get` and `del`.
+//! The `put`, `get` and `del` commands.
 
 use crate::attest::VerifyOption;
 use crate::failure::{Exit, Failure};
@@ -19,36 +19,37 @@ use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::path::PathBuf;
 use std::time::Duration;
 
-/// Writes a key.
+/// Write a key.
 #[derive(Args)]
 pub struct Put {
-    /// The key, in any bytes; after -- also one that begins with a minus.
+    /// Key to write, as arbitrary bytes. Put -- before a key that starts with a hyphen.
     key: OsString,
-    /// The value; - reads it from standard input. After -- also one that begins with a minus.
+    /// Value to write, or - to read it from standard input. Put -- before a value that starts with a hyphen.
     #[arg(required_unless_present = "file")]
     value: Option<OsString>,
-    /// Takes the value from a file.
+    /// Read the value from a file.
     #[arg(long, conflicts_with = "value")]
     file: Option<PathBuf>,
-    /// Only if the key does not exist.
+    /// Write only if the key does not exist.
     #[arg(long)]
     if_absent: bool,
-    /// Only if the key's last change has this revision.
+    /// Write only if the key was last modified at this revision.
     #[arg(long, value_name = "REVISION", conflicts_with = "if_absent")]
     if_revision: Option<u64>,
-    /// The key ends so long after the write, for example 30s or 7d.
+    /// Expire the key this long after the write, for example 30s or 7d.
     #[arg(long, value_name = "TIME", value_parser = crate::ttl_ms, group = "life")]
     ttl: Option<u64>,
-    /// The key ends with this lease.
+    /// Attach the key to this lease, so that they expire together.
     #[arg(long, value_name = "ID", group = "life", value_parser = clap::value_parser!(u64).range(1..))]
     lease: Option<u64>,
-    /// When the key ends, this key is written.
+    /// Key to write when this key expires.
     #[arg(long, value_name = "KEY", requires = "life")]
     on_expiry_key: Option<OsString>,
-    /// What is written then; without it the value of the key that ends. Alone: that key is overwritten, and not deleted.
+    /// Value to write on expiry. Defaults to the value of the expiring key. Without --on-expiry-key, the expiring key
+    /// is overwritten instead of deleted.
     #[arg(long, value_name = "VALUE", requires = "life")]
     on_expiry_value: Option<OsString>,
-    /// Repeats with the same key take effect once.
+    /// Apply the request only once, even if it is retried with the same idempotency key.
     #[arg(long)]
     idempotency_key: Option<String>,
     #[command(flatten)]
@@ -57,17 +58,17 @@ pub struct Put {
     sign: SignOption,
 }
 
-/// The idempotency key of a write.
+/// Returns the given idempotency key, or generates a random one.
 pub fn key_or_random(given: Option<String>) -> Result<String, Failure> {
     Ok(given.map_or_else(idempotency_key, Ok)?)
 }
 
-/// An argument's bytes.
+/// Returns the raw bytes of an argument.
 pub fn bytes_of(argument: &OsString) -> bytes::Bytes {
     bytes::Bytes::copy_from_slice(argument.as_bytes())
 }
 
-/// The content of a file, or of standard input for `-`.
+/// Reads a file, or standard input if the path is `-`.
 pub fn content(path: &std::path::Path) -> Result<Vec<u8>, Failure> {
     let mut bytes = Vec::new();
     let read = if path.as_os_str() == "-" {
@@ -135,20 +136,20 @@ impl Put {
     }
 }
 
-/// Bytes as JSON documents have them.
+/// Encodes bytes in base64, as in JSON documents.
 pub fn base64(bytes: &[u8]) -> String {
     base64::Engine::encode(&base64::engine::general_purpose::STANDARD, bytes)
 }
 
-/// Reads a key.
+/// Read a key.
 #[derive(Args)]
 pub struct Get {
-    /// The key, in any bytes.
+    /// Key to read, as arbitrary bytes.
     key: OsString,
-    /// As of this revision.
+    /// Read as of this revision.
     #[arg(long)]
     revision: Option<u64>,
-    /// As of this time, for example 2026-12-18T10:00Z, or 10m for ten minutes ago.
+    /// Read as of this time, for example 2026-12-18T10:00Z, or 10m for ten minutes ago.
     #[arg(long, value_name = "TIME", value_parser = crate::time_ms, conflicts_with_all = ["revision", "verify"])]
     at: Option<u64>,
     #[command(flatten)]
@@ -157,29 +158,29 @@ pub struct Get {
     verify: VerifyOption,
 }
 
-/// How old the answer to a read may be.
+/// Options that control how stale a read may be.
 #[derive(Args)]
 pub struct Freshness {
-    /// Takes what the node itself has, which may be old.
+    /// Read from the node's local data, which may be stale.
     #[arg(long)]
     stale: bool,
-    /// Takes what the node itself has if that is at most so old, for example 500ms, 5s.
+    /// Read from the node's local data if it is at most this stale, for example 500ms or 5s.
     #[arg(long, value_name = "TIME", value_parser = crate::staleness, allow_hyphen_values = true, conflicts_with = "stale")]
     max_staleness: Option<Duration>,
 }
 
 impl Freshness {
-    /// Whether it may lack nothing.
+    /// Returns whether the read must reflect every acknowledged write.
     pub fn is_linearizable(&self) -> bool {
         !self.stale && self.max_staleness_ms() == 0
     }
 
-    /// The API's value for a stale or a linearizable read.
+    /// Returns the consistency level for the API request.
     pub fn consistency(&self) -> i32 {
         if self.stale { Consistency::Stale } else { Consistency::Linearizable }.into()
     }
 
-    /// Warns of a stale answer that may be some seconds old.
+    /// Prints a note if the result of a stale read may be several seconds old.
     pub fn note_age(&self, age_ms: Option<u64>) {
         const NOTED_MS: u64 = 3_000;
         if let Some(ms @ NOTED_MS..) = age_ms.filter(|_| self.stale) {
@@ -187,14 +188,14 @@ impl Freshness {
         }
     }
 
-    /// The API's limit; 0: there is none.
+    /// Returns the staleness limit for the API request, or 0 if none is set.
     pub fn max_staleness_ms(&self) -> u64 {
         let limit = self.max_staleness.unwrap_or_default();
         u64::try_from(limit.as_millis()).unwrap_or(u64::MAX)
     }
 }
 
-/// An item as the JSON document of the REST API.
+/// Converts an item to the JSON document of the REST API.
 pub fn document(item: &v1::Item) -> Result<Item, Failure> {
     Item::from_proto(item, Encoding::Base64).map_err(|error| Failure::Local(error.to_string()))
 }
@@ -231,7 +232,7 @@ impl Get {
         match format {
             Format::Table => {
                 let mut value = item.value.to_vec();
-                // A line end only for terminals: files and pipes get exactly the value.
+                // Append a newline only on a terminal. Files and pipes receive the exact value.
                 if std::io::IsTerminal::is_terminal(&std::io::stdout()) {
                     value.push(b'\n');
                 }
@@ -242,21 +243,21 @@ impl Get {
     }
 }
 
-/// Deletes a key.
+/// Delete a key.
 #[derive(Args)]
 pub struct Del {
-    /// The key, in any bytes.
+    /// Key to delete, as arbitrary bytes.
     key: OsString,
-    /// Deletes all keys that begin with KEY.
+    /// Delete all keys that start with KEY.
     #[arg(long, conflicts_with_all = ["if_revision", "receipt"])]
     prefix: bool,
-    /// Confirms an empty prefix: all keys.
+    /// Confirm that an empty prefix should delete all keys.
     #[arg(long, requires = "prefix")]
     all: bool,
-    /// Only if the key's last change has this revision.
+    /// Delete only if the key was last modified at this revision.
     #[arg(long, value_name = "REVISION")]
     if_revision: Option<u64>,
-    /// Repeats with the same key take effect once.
+    /// Apply the request only once, even if it is retried with the same idempotency key.
     #[arg(long)]
     idempotency_key: Option<String>,
     #[command(flatten)]

@@ -1,24 +1,26 @@
-//! Finds the node that leads a key (docs/adr/0033), so that what takes many requests does not pass through another node.
+//! Finds the leader for a key (docs/adr/0033), so that operations with many requests avoid being forwarded through
+//! another node.
 
 use crate::cluster::get_status;
 use mareedb_api::v1;
 use mareedb_client::Connection;
 
-/// The address of the node that leads a key, if it is another one than `asked` and can be reached from here.
+/// Returns the address of the leader for `key`, if it is reachable and is not the node behind `connection`.
 pub async fn elsewhere(asked: Connection, key: Vec<u8>) -> Option<String> {
     let status = get_status(&asked).await.ok()?;
     let leader = leader_of(&status, &key)?;
     if leader.name == status.observed_by {
         return None;
     }
-    // Nodes may call each other by addresses that mean something else here, or nothing.
+    // Verify the node's identity, because from this client a peer address may be unreachable or lead to a different
+    // host.
     let there = asked.to(&leader.addr, asked.timeout());
     let there = get_status(&there).await.ok()?;
     let is_it = there.observed_by == leader.name && there.cluster_id == status.cluster_id;
     is_it.then(|| leader.addr.clone())
 }
 
-/// The member that leads a key.
+/// Returns the leader of the partition that contains `key`.
 fn leader_of<'a>(status: &'a v1::ClusterStatusResponse, key: &[u8]) -> Option<&'a v1::Member> {
     let has_key = |group: &&v1::Group| {
         group.kind == "data" && *group.start <= *key && (group.end.is_empty() || *key < *group.end)

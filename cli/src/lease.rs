@@ -1,4 +1,4 @@
-//! The commands about leases.
+//! The `lease` command.
 
 use crate::failure::{Exit, Failure};
 use crate::kv::key_or_random;
@@ -8,40 +8,40 @@ use mareedb_api::rest::{self, Decimal, Encoding, RevokeAnswer};
 use mareedb_api::{ApiError, ErrorCode, time, v1};
 use mareedb_client::{Client, Connection, Repeat};
 
-/// Commands about leases.
+/// Subcommands of `lease`.
 #[derive(Subcommand)]
 pub enum Command {
-    /// Makes a lease, and prints its id.
+    /// Create a lease and print its ID.
     Grant {
-        /// It ends so long after its last renewal, for example 10s.
+        /// Time to live after the last renewal, for example 10s.
         #[arg(value_parser = crate::ttl_ms)]
         ttl: u64,
-        /// Repeats with the same key take effect once.
+        /// Apply the request only once, even if it is retried with the same idempotency key.
         #[arg(long)]
         idempotency_key: Option<String>,
     },
-    /// Gives a lease its whole TTL again.
+    /// Renew a lease for its full TTL.
     Renew {
-        /// Its id.
+        /// Lease ID.
         id: u64,
-        /// Goes on renewing it until this command is ended, or the lease is lost.
+        /// Keep renewing the lease until this command is stopped or the lease is lost.
         #[arg(long)]
         keep_alive: bool,
     },
-    /// Ends a lease with its keys.
+    /// Revoke a lease, which expires its keys.
     Revoke {
-        /// Its id.
+        /// Lease ID.
         id: u64,
-        /// Repeats with the same key take effect once.
+        /// Apply the request only once, even if it is retried with the same idempotency key.
         #[arg(long)]
         idempotency_key: Option<String>,
     },
-    /// Shows a lease with its keys.
+    /// Show a lease and its keys.
     Show {
-        /// Its id.
+        /// Lease ID.
         id: u64,
     },
-    /// Lists the leases.
+    /// List the leases.
     List,
 }
 
@@ -50,7 +50,7 @@ fn document(lease: &v1::Lease) -> Result<rest::Lease, Failure> {
 }
 
 fn row(lease: &v1::Lease) -> String {
-    format!("{}\tTTL {} ms\tends not before {}", lease.lease, lease.ttl_ms, time::show(lease.expires_unix_ms))
+    format!("{}\tTTL {} ms\texpires no earlier than {}", lease.lease, lease.ttl_ms, time::show(lease.expires_unix_ms))
 }
 
 fn show(lease: &v1::Lease, format: Format, text: &str) -> Result<Exit, Failure> {
@@ -96,7 +96,7 @@ impl Command {
                 let lease = Client::from(connection).with_members().await?.keep_alive(id).await?;
                 lease.lost().await;
                 let why = format!("the lease {id} {}", lease.why_lost());
-                Err(ApiError::new(ErrorCode::NotFound, why).with_remedy("Grant a new one.").into())
+                Err(ApiError::new(ErrorCode::NotFound, why).with_remedy("Grant a new lease.").into())
             }
             Command::Renew { id, .. } => {
                 let lease = connection.call(Repeat::Harmless, async |channel, ms| {

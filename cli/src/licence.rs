@@ -1,4 +1,4 @@
-//! `licence show` and `licence install`.
+//! The `licence show` and `licence install` commands.
 
 use crate::cluster::get_status;
 use crate::failure::{Exit, Failure};
@@ -12,17 +12,17 @@ use std::fs::File;
 use std::io::Read;
 use std::path::PathBuf;
 
-/// Bytes of a file that are sent. Nodes take fewer, and say so.
+/// Maximum number of bytes sent from a licence file. Nodes enforce and report a lower limit.
 const FILE_MAX: u64 = 64 << 10;
 
-/// Commands about the licence.
+/// Subcommands of `licence`.
 #[derive(Subcommand)]
 pub enum Command {
-    /// Shows the licence of the cluster.
+    /// Show the cluster's licence.
     Show,
-    /// Installs a licence for the whole cluster.
+    /// Install a licence for the whole cluster.
     Install {
-        /// The file as it came.
+        /// Licence file, exactly as you received it.
         file: PathBuf,
     },
 }
@@ -36,7 +36,7 @@ impl Command {
         match (format, licence) {
             (Format::Json, licence) => output::json(&licence.as_ref().map(Licence::from)),
             (Format::Table, Some(licence)) => output::bytes(screen(&licence).as_bytes()),
-            (Format::Table, None) => output::line("There is none to show: the node is alone, or its cluster forms."),
+            (Format::Table, None) => output::line("No licence to show: the node is standalone, or its cluster is still forming."),
         }
     }
 }
@@ -46,7 +46,7 @@ async fn install(connection: &Connection, path: PathBuf) -> Result<v1::Licence, 
     File::open(&path)
         .and_then(|opened| opened.take(FILE_MAX).read_to_end(&mut file))
         .map_err(|error| Failure::Local(format!("{}: {error}", path.display())))?;
-    // Given again it changes nothing.
+    // Installing a licence is idempotent, so it is safe to retry.
     let installed = connection
         .call(Repeat::Read, |channel, timeout_ms| {
             let file = file.clone().into();
@@ -65,10 +65,10 @@ fn screen(licence: &v1::Licence) -> String {
     let nodes = licence.nodes.map(|nodes| nodes.to_string());
     for (name, value) in [
         ("Number", &*licence.id),
-        ("Nodes", nodes.as_deref().unwrap_or("any number")),
-        ("For", &licence.features.join(", ")),
+        ("Nodes", nodes.as_deref().unwrap_or("unlimited")),
+        ("Features", &licence.features.join(", ")),
         ("Issued", &licence.issued),
-        ("Last day", licence.expires.as_deref().unwrap_or("none")),
+        ("Valid through", licence.expires.as_deref().unwrap_or("none")),
     ] {
         out.push_str(&format!("{name}: {value}\n"));
     }

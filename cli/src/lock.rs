@@ -1,4 +1,4 @@
-//! The command `lock`: runs a command while it holds a lock, and ends it when the lock is lost.
+//! The `lock` command, which runs a command while holding a lock and terminates it if the lock is lost.
 
 use crate::failure::{Exit, Failure};
 use crate::output::{self, readable};
@@ -12,29 +12,30 @@ use std::os::unix::ffi::OsStrExt;
 use std::process::Command;
 use std::time::Duration;
 
-/// A command whose lock is lost has so long after SIGTERM. The cluster gives the lock to the next one half a second after the lease's TTL.
+/// Grace period between SIGTERM and SIGKILL after the lock is lost. The cluster grants the lock to the next waiter half
+/// a second after the lease's TTL.
 const STOP_LIMIT: Duration = Duration::from_millis(300);
 
-/// Runs a command under a lock.
+/// Run a command while holding a lock.
 #[derive(Args)]
 pub struct Lock {
-    /// The lock's name. Its keys are NAME/LEASE.
+    /// Name of the lock. Its keys have the form NAME/LEASE.
     name: OsString,
-    /// The lock is free again so long after this process was last heard of.
+    /// Release the lock this long after the cluster's last contact with this process.
     #[arg(long, value_name = "TIME", value_parser = crate::ttl_ms, default_value = "10s")]
     ttl: u64,
-    /// Waits no longer for the lock; 0: not at all. Without it: for as long as it takes.
+    /// Maximum time to wait for the lock. Use 0 to fail immediately if it is held. By default, there is no limit.
     #[arg(long, value_name = "TIME", value_parser = crate::long_duration)]
     wait: Option<Duration>,
-    /// What others see of the holder; without it the host's name and the process's id.
+    /// Value that identifies the holder to other clients. Defaults to the host name and process ID.
     #[arg(long)]
     value: Option<OsString>,
-    /// The command. It finds the fencing token in MAREEDB_LOCK_TOKEN, and the lock's key in MAREEDB_LOCK_KEY.
+    /// Command to run. It receives the fencing token in MAREEDB_LOCK_TOKEN and the lock's key in MAREEDB_LOCK_KEY.
     #[arg(last = true, required = true, value_name = "COMMAND")]
     command: Vec<OsString>,
 }
 
-/// Completes when a lock's key is deleted by somebody else.
+/// Completes when another client deletes the lock's key.
 async fn deleted(client: &Client, lock: &mareedb_client::Lock) {
     loop {
         let gone = async {
@@ -48,7 +49,7 @@ async fn deleted(client: &Client, lock: &mareedb_client::Lock) {
         if gone.await.is_ok() {
             return;
         }
-        // Whether the lock is still held meanwhile, the lease says.
+        // Until the watch is re-established, the lease determines whether the lock is still held.
         tokio::time::sleep(Duration::from_secs(1)).await;
     }
 }
@@ -70,12 +71,12 @@ impl Lock {
         if !lease.is_lost()
             && let Err(error) = lease.revoke().await
         {
-            output::to_stderr(&format!("note: the lock is free only when its TTL is over: {error}\n"));
+            output::to_stderr(&format!("note: the lock will not be released until its TTL expires: {error}\n"));
         }
         done
     }
 
-    /// Waits for the lock. Without `--wait` a lease that is lost meanwhile is replaced.
+    /// Waits for the lock. Without `--wait`, a lease that is lost while waiting is replaced.
     async fn acquire(&self, client: &Client, lease: &mut Lease) -> Result<mareedb_client::Lock, Failure> {
         let host = nix::unistd::gethostname().unwrap_or_default();
         let value = self
@@ -84,7 +85,7 @@ impl Lock {
             .unwrap_or_else(|| format!("{} pid {}", host.to_string_lossy(), std::process::id()).into());
         let name = self.name.as_bytes();
         if let Some(holder) = client.holders(name).await?.items.first().filter(|_| self.wait != Some(Duration::ZERO)) {
-            output::to_stderr(&format!("waiting for the lock, which {} holds\n", readable(&holder.value)));
+            output::to_stderr(&format!("waiting for the lock, which is held by {}\n", readable(&holder.value)));
         }
         loop {
             match client.campaign(name, value.as_bytes(), lease, self.wait).await {
@@ -93,7 +94,7 @@ impl Lock {
                     output::to_stderr("note: the lease was not renewed in time; waiting with a new one\n")
                 }
                 Err(error) if error.code() == Some(ErrorCode::NotFound) => {
-                    let why = format!("the wait for the lock has ended, and nothing was run: {error}");
+                    let why = format!("stopped waiting for the lock, and the command was not run: {error}");
                     return Err(Failure::LockLost(why));
                 }
                 Err(error) => return Err(Failure::repeatable(error)),
@@ -137,6 +138,6 @@ impl Lock {
         send_to_all(Signal::SIGTERM);
         let _ = tokio::time::timeout(STOP_LIMIT, signals.wait_for(&mut child)).await;
         kill_all(&mut child);
-        Err(Failure::LockLost(format!("the lock was lost: {why}. {name} was ended.")))
+        Err(Failure::LockLost(format!("the lock was lost: {why}. {name} was terminated.")))
     }
 }

@@ -50,28 +50,29 @@ use std::process::ExitCode;
 use std::time::Duration;
 use tokio::runtime::Runtime;
 
-/// How long a request may take, unless `--timeout` says otherwise.
+/// Default request timeout, which `--timeout` overrides.
 const TIMEOUT: Duration = Duration::from_secs(5);
-/// The same for each request of a backup, a restore, an export or an import, which outlast an election.
+/// Default request timeout for backup, restore, export and import, which must survive a leader election.
 const LONG_WORK_TIMEOUT: Duration = Duration::from_secs(30);
-/// The most that `--timeout` may say.
+/// Maximum value of `--timeout`.
 const TIMEOUT_MAX: Duration = Duration::from_secs(60);
 
-/// The command line client of Maree-DB.
+/// Command line client for Maree-DB.
 #[derive(Parser)]
 #[command(name = "maree-db-cli", version, about, max_term_width = 100)]
 struct Cli {
-    /// Node to talk to, HOST or HOST:PORT; repeatable, they are tried in turn until one answers. Without it: the node of
-    /// the local configuration, else 127.0.0.1:7001.
+    /// Node to connect to, as HOST or HOST:PORT. If repeated, the nodes are tried in turn until one responds. Defaults
+    /// to the node in the local configuration, or else 127.0.0.1:7001.
     #[arg(long, global = true, value_name = "HOST[:7001]", env = "MAREEDB_ENDPOINT", value_delimiter = ',')]
     endpoint: Vec<String>,
-    /// Form of the output: a table for people, JSON for programs.
+    /// Output format.
     #[arg(short, long, global = true, value_enum, default_value_t = Format::Table)]
     output: Format,
-    /// How long a request may take over all endpoints, for example 500ms; 5s without it.
+    /// Total timeout for a request across all endpoints, for example 500ms. Defaults to 5s, or 30s for backup, restore,
+    /// export and import.
     #[arg(long, global = true, value_parser = duration, allow_hyphen_values = true)]
     timeout: Option<Duration>,
-    /// Configuration file whose node is talked to when no endpoint is given; /etc/mareedb/maree-db.toml without it.
+    /// Configuration file of the node to connect to when no endpoint is given. Defaults to /etc/mareedb/maree-db.toml.
     #[arg(long, global = true, value_name = "FILE")]
     config: Option<PathBuf>,
     #[command(flatten)]
@@ -82,68 +83,69 @@ struct Cli {
 
 #[derive(Subcommand)]
 enum Command {
-    /// Writes a key.
+    /// Write a key.
     Put(kv::Put),
-    /// Reads a key.
+    /// Read a key.
     Get(kv::Get),
-    /// Deletes a key, or all keys with a prefix.
+    /// Delete a key, or all keys with a prefix.
     Del(kv::Del),
-    /// Lists the keys with a prefix.
+    /// List the keys with a prefix.
     Scan(scan::Scan),
-    /// Runs a transaction from a JSON file, or from standard input (-).
+    /// Run a transaction from a JSON file or from standard input (-).
     Txn(txn::Txn),
-    /// Shows the changes of keys as they happen, or runs a command for each.
+    /// Show changes to keys as they happen, or run a command for each change.
     Watch(watch::Watch),
-    /// Shows the changes of one key that are kept, newest first.
+    /// Show the retained history of a key, newest first.
     History(history::History),
-    /// Shows how far back the past can be read, or keeps that of a prefix for longer.
+    /// Show how far back history can be read, or extend the retention for a prefix.
     Retention(history::Retention),
-    /// Leases: keys that have one end with it.
+    /// Manage leases. Keys attached to a lease expire with it.
     #[command(subcommand)]
     Lease(lease::Command),
-    /// Runs a command while it holds a lock.
+    /// Run a command while holding a lock.
     Lock(lock::Lock),
-    /// Writes one moment of all data to a file.
+    /// Write a point-in-time backup of all data to a file.
     Backup(backup::Backup),
-    /// Brings a backup into a new cluster.
+    /// Restore a backup into a new cluster.
     Restore(backup::Restore),
-    /// Writes keys as JSON lines or CSV.
+    /// Export keys as JSON lines or CSV.
     Export(transfer::Export),
-    /// Reads keys from JSON lines, from CSV, or from an etcd.
+    /// Import keys from JSON lines, CSV or etcd.
     Import(transfer::Import),
-    /// The cluster: status, members, leadership.
+    /// Show the cluster status, and manage members and leadership.
     #[command(subcommand)]
     Cluster(cluster::Command),
-    /// One node.
+    /// Inspect a single node.
     #[command(subcommand)]
     Node(node::Command),
-    /// Certificates for TLS: a CA, and files for nodes and users.
+    /// Manage TLS certificates for the CA, nodes and users.
     #[command(subcommand)]
     Cert(cert::Command),
-    /// Users: passwords, rights, tokens.
+    /// Manage users and their passwords, permissions and tokens.
     #[command(subcommand)]
     User(auth::UserCommand),
-    /// Roles: rights that several users have.
+    /// Manage roles, which are sets of permissions shared by users.
     #[command(subcommand)]
     Role(auth::RoleCommand),
-    /// Whether credentials are asked for, and who still comes without.
+    /// Manage authentication, and list anonymous clients.
     #[command(subcommand)]
     Auth(auth::Command),
-    /// The history that nobody can rewrite unseen: status, proofs, seals, rebuilds.
+    /// Manage the tamper-evident history: status, proofs, seals and rebuilds.
     #[command(subcommand)]
     Tamperlock(tamperlock::Command),
-    /// Keys with which a client signs its writes in BFT mode.
+    /// Manage the keys that clients use to sign writes in BFT mode.
     #[command(subcommand)]
     Key(sign::Command),
-    /// Partitions: ranges of keys with leaders and nodes of their own.
+    /// Manage partitions, which are key ranges with their own leaders and replicas.
     #[command(subcommand)]
     Partition(partition::Command),
-    /// The licence. Nothing stops or slows down without one.
+    /// Show or install the licence. Nothing stops or slows down without one.
     #[command(subcommand)]
     Licence(licence::Command),
-    /// Checks this machine for a node: settings, ports, clock, disk, limits, other nodes. Exit code 12 when something is wrong.
+    /// Check that this machine can run a node: settings, ports, clock, disk, limits and peers. Exit with code 12 if
+    /// there is a problem.
     Doctor,
-    /// What somebody needs to help.
+    /// Collect diagnostics for troubleshooting.
     #[command(subcommand)]
     Debug(debug::Command),
 }
@@ -164,7 +166,7 @@ impl Command {
 
 /// Parses a duration up to 60 s.
 fn duration(text: &str) -> Result<Duration, String> {
-    parse_duration(text).ok_or_else(|| format!("'{text}' is no duration: write 500ms, 5s or 1m")).and_then(|time| {
+    parse_duration(text).ok_or_else(|| format!("'{text}' is not a valid duration: use a value such as 500ms, 5s or 1m")).and_then(|time| {
         match time.as_millis() {
             1..=60_000 => Ok(time),
             _ => Err(format!("'{text}' is not between 1ms and 60s")),
@@ -172,38 +174,38 @@ fn duration(text: &str) -> Result<Duration, String> {
     })
 }
 
-/// Parses how old an answer may be. The API takes 0 for a limit that is not set.
+/// Parses a staleness limit. Zero is rejected, because the API treats it as unset.
 fn staleness(text: &str) -> Result<Duration, String> {
     match long_duration(text)? {
-        Duration::ZERO => Err("leave it out for a read that shows every acknowledged write".into()),
+        Duration::ZERO => Err("must be greater than zero; omit the option for a read that reflects every acknowledged write".into()),
         time => Ok(time),
     }
 }
 
 /// Parses a duration of any length.
 fn long_duration(text: &str) -> Result<Duration, String> {
-    parse_duration(text).ok_or_else(|| format!("'{text}' is no duration: write 30s, 10m or 2h"))
+    parse_duration(text).ok_or_else(|| format!("'{text}' is not a valid duration: use a value such as 30s, 10m or 2h"))
 }
 
-/// Parses a time to live, in milliseconds. The API takes 0 for none.
+/// Parses a TTL of at least 100 ms into milliseconds. The API would treat 0 as no TTL.
 fn ttl_ms(text: &str) -> Result<u64, String> {
     match u64::try_from(long_duration(text)?.as_millis()) {
         Ok(ms @ 100..) => Ok(ms),
-        _ => Err(format!("'{text}' is less than 100ms")),
+        _ => Err(format!("'{text}' is less than the minimum of 100ms")),
     }
 }
 
-/// Parses a time with its zone, or how long ago it was, to milliseconds since 1970.
+/// Parses a timestamp with a time zone, or a duration before now, into Unix milliseconds.
 fn time_ms(text: &str) -> Result<u64, String> {
     let ago = text.trim_end_matches("ago").trim().trim_start_matches('-');
-    // A bare number may be a revision, or a time since 1970.
+    // Require a unit, because a bare number could be a revision or a Unix timestamp.
     match parse_duration(ago).filter(|_| ago.ends_with(char::is_alphabetic)) {
         Some(ago) => Ok(now_ms().saturating_sub(u64::try_from(ago.as_millis()).unwrap_or(u64::MAX)).max(1)),
-        None => mareedb_api::time::parse(text).map_err(|error| format!("{error}; or how long ago, as 10m")),
+        None => mareedb_api::time::parse(text).map_err(|error| format!("{error}; or use a relative time, such as 10m for ten minutes ago")),
     }
 }
 
-/// This machine's time in milliseconds since 1970.
+/// Returns the current Unix time in milliseconds.
 fn now_ms() -> u64 {
     let since = std::time::UNIX_EPOCH.elapsed().unwrap_or_default();
     u64::try_from(since.as_millis()).unwrap_or(u64::MAX)
@@ -225,7 +227,8 @@ fn parse_duration(text: &str) -> Option<Duration> {
     Some(Duration::from_millis(number.saturating_mul(ms)))
 }
 
-/// Lets all arguments that take a value take a negative number. Where one makes no sense, its own error is clearer than that of an unknown option.
+/// Allows negative numbers for every argument that takes a value. Where they are invalid, the argument's own error is
+/// clearer than an unknown-option error.
 fn with_negative_numbers(command: clap::Command) -> clap::Command {
     let allow = |argument: clap::Arg| {
         let takes_value = argument.get_action().takes_values();
@@ -266,7 +269,8 @@ fn main() -> ExitCode {
     }
 }
 
-/// Runs a future without waiting for blocking threads afterwards, such as a name lookup that hangs. Output needs no flush here.
+/// Runs a future to completion without then waiting for blocking threads, such as a hung DNS lookup. Output has already
+/// been flushed by then.
 fn run_to_end<T>(runtime: Runtime, work: impl Future<Output = T>) -> T {
     let done = runtime.block_on(work);
     runtime.shutdown_background();
@@ -284,11 +288,11 @@ async fn run(cli: Cli) -> Result<Exit, Failure> {
     };
     let patient = || Ok(connect()?.with_timeout(cli.timeout.unwrap_or(LONG_WORK_TIMEOUT)));
     let settings = file.unwrap_or(Path::new(config::FILE));
-    // For machines where something is wrong, which may be the configuration, or its disk.
+    // Diagnostic commands must work even if the configuration, or the disk that it is on, is broken.
     let lenient = async || {
         let target = Target::given(&cli.endpoint, doctor::settings(settings).await)?;
         let security = cli.security.security(&target, work).unwrap_or_else(|failure| {
-            output::to_stderr(&(failure.text() + "note: nodes are asked without TLS and credentials\n"));
+            output::to_stderr(&(failure.text() + "note: connecting without TLS or credentials\n"));
             Security::default()
         });
         Ok::<_, Failure>((target.endpoints, security))
@@ -344,12 +348,12 @@ mod tests {
         let parse = |line: &str| parse(line.split(' ').map(OsString::from));
         assert!(parse("maree-db-cli put -1 -2").is_ok());
         for (line, expected) in [
-            ("get key --max-staleness -1", "'-1' is no duration"),
-            ("get key --max-staleness -1s", "'-1s' is no duration"),
-            ("get key --max-staleness 0", "leave it out"),
-            ("--timeout -5s get key", "'-5s' is no duration"),
-            ("cluster monitor --interval -1", "'-1' is no duration"),
-            ("cluster wait --limit -1m", "'-1m' is no duration"),
+            ("get key --max-staleness -1", "'-1' is not a valid duration"),
+            ("get key --max-staleness -1s", "'-1s' is not a valid duration"),
+            ("get key --max-staleness 0", "omit the option"),
+            ("--timeout -5s get key", "'-5s' is not a valid duration"),
+            ("cluster monitor --interval -1", "'-1' is not a valid duration"),
+            ("cluster wait --limit -1m", "'-1m' is not a valid duration"),
             ("scan --limit -1", "invalid value '-1'"),
             ("get key --revision -1", "invalid value '-1'"),
         ] {
@@ -364,7 +368,7 @@ mod tests {
         let parse = |line: &str| parse(line.split(' ').map(OsString::from));
         let cli = parse("maree-db-cli cluster wait --healthy --timeout 10m").unwrap();
         let Command::Cluster(cluster::Command::Wait { timeout, .. }) = cli.command else {
-            panic!("another command");
+            panic!("expected the cluster wait command");
         };
         assert_eq!(timeout, Some(Duration::from_secs(600)));
         assert!(parse("maree-db-cli cluster status --timeout 10m").is_err());

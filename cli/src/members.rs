@@ -1,4 +1,4 @@
-//! The commands that change the members: they begin a job, and follow it to its end.
+//! Membership commands. Each starts a job and follows it to completion.
 
 use crate::bft;
 use crate::cluster::{document, get_status, host, is_removed};
@@ -15,18 +15,19 @@ use mareedb_client::Repeat;
 use std::time::{Duration, Instant};
 use tokio::time::sleep;
 
-/// Time between two looks at a job.
+/// Interval between polls of a job.
 const INTERVAL: Duration = Duration::from_millis(200);
 
-/// Looks at a status that does not show yet what was done.
+/// Maximum number of polls for a status that reflects a completed change.
 const LOOKS_MAX: u32 = 10;
 
-/// How `waits_for` of a job begins that lacks approvals.
+/// Prefix of a job's `waits_for` field while it is awaiting approvals.
 const APPROVALS: &str = "approvals";
-/// Requests that begin a job have the whole time at one node, which may need it to reach another one.
+/// Retry policy for requests that start a job. One node gets the full timeout, because it may need that long to reach
+/// another node.
 const BEGIN: Repeat<'static> = Repeat::Never;
 
-/// Bytes for people, as disks are sold.
+/// Formats a size in decimal units.
 fn size(bytes: u64) -> String {
     let units = ["kB", "MB", "GB", "TB"];
     let mut value = bytes as f64 / 1_000.0;
@@ -38,7 +39,7 @@ fn size(bytes: u64) -> String {
     format!("{value:.1} {}", units[unit])
 }
 
-/// How far a copy is, with its rate and the time that is left.
+/// Formats the progress of a data sync, with its rate and the estimated time remaining.
 fn progress(job: &v1::Job, took: Duration) -> String {
     let (done, total) = (job.done_bytes, job.total_bytes.max(1));
     let ms = u64::try_from(took.as_millis()).unwrap_or(u64::MAX).max(1);
@@ -66,13 +67,14 @@ async fn get_jobs(connection: &Connection) -> Result<v1::JobsResponse, Failure> 
     Ok(jobs.into_inner())
 }
 
-/// A connection to these members, and to the node at `new`: the one that is asked may die, or leave, while the others go on. Made before a job begins.
+/// Returns a connection to all `members` and to the node at `new`. Create it before starting a job, because the current
+/// endpoint may fail or leave while the job continues.
 fn to_all(connection: &Connection, members: &[v1::Member], new: Option<&str>) -> Connection {
     let addrs = members.iter().map(|member| member.addr.clone());
     connection.with(addrs.chain(new.map(str::to_owned)))
 }
 
-/// Ends what follows a job when somebody interrupts it; the job goes on.
+/// Runs `work` until it completes or the user presses Ctrl-C. The job itself continues in the cluster.
 async fn unless_interrupted<T>(work: impl Future<Output = Result<T, Failure>>) -> Result<T, Failure> {
     tokio::select! {
         _ = tokio::signal::ctrl_c() => Err(Failure::Interrupted),
@@ -80,7 +82,7 @@ async fn unless_interrupted<T>(work: impl Future<Output = Result<T, Failure>>) -
     }
 }
 
-/// Waits until a job is not there any more; `on_look` gets it at each look. A leader may change meanwhile.
+/// Polls a job until it is no longer listed, passing it to `on_poll` each time. Tolerates leader changes.
 async fn follow(
     connection: &Connection,
     is_job: impl Fn(&v1::Job) -> bool,
@@ -94,7 +96,7 @@ async fn follow(
                     None => return Ok(()),
                 },
                 Err(Failure::Api(error)) if error.retryable => {
-                    // A node that is asked through its socket cannot tell more once it is removed itself.
+                    // A node reached through its admin socket cannot report progress once it has itself been removed.
                     let is_alone = connection.endpoints().len() == 1;
                     if is_alone && get_status(connection).await.is_ok_and(|status| is_removed(&status)) {
                         return Ok(());
@@ -109,7 +111,8 @@ async fn follow(
     unless_interrupted(look).await
 }
 
-/// The status once it shows what the leader has done: the node that is asked hears of that a moment later. After some looks, whatever it shows.
+/// Polls the status until it reflects the leader's change, which reaches other nodes with a short delay. After
+/// [`POLLS_MAX`] polls, returns the last status regardless.
 async fn status_after(
     connection: &Connection,
     shows: impl Fn(&v1::ClusterStatusResponse) -> bool,
@@ -129,12 +132,12 @@ async fn status_after(
     unless_interrupted(look).await
 }
 
-/// In BFT mode: the status if a job waits for the approvals of other validators.
+/// Returns the BFT status if `job` is awaiting approvals from other validators.
 async fn lacks_approvals(connection: &Connection, job: Option<&v1::Job>) -> Result<Option<v1::BftStatus>, Failure> {
     if !job.is_some_and(|job| job.waits_for.starts_with(APPROVALS)) {
         return Ok(None);
     }
-    // The node's status shows its approval a moment later.
+    // The node's own approval appears in its status after a short delay.
     sleep(INTERVAL).await;
     bft::get_bft(connection).await.map(Some)
 }
@@ -143,7 +146,7 @@ fn nodes(count: usize) -> String {
     format!("{count} node{}", if count == 1 { "" } else { "s" })
 }
 
-/// `cluster add-node`
+/// Runs `cluster add-node`.
 pub async fn add(connection: &Connection, request: v1::AddNodeRequest, format: Format) -> Result<Exit, Failure> {
     let is_table = format == Format::Table;
     let members = get_status(connection).await?.members;
@@ -165,21 +168,21 @@ pub async fn add(connection: &Connection, request: v1::AddNodeRequest, format: F
     if let Some(status) = lacks_approvals(connection, job).await? {
         return bft::approved(&status, format);
     }
-    // It may have joined already.
+    // The node may have joined already, in which case there is no job.
     if is_table {
         output::line(&format!("Node {} joining cluster...", host(&request.addr)))?;
     }
     let began = Instant::now();
     let connection = &all;
     let is_added = |id: u64, addr: &str| match job {
-        // In BFT mode it gets its id with the block that adds it.
+        // In BFT mode, the node's ID is assigned by the block that adds it.
         Some(job) if job.node_id == 0 => addr == job.addr && members.iter().all(|member| member.id != id),
         Some(job) => id == job.node_id,
         None => addr == request.addr,
     };
     if let Some(job) = job {
         if is_table && crate::partition::is_spread(connection).await {
-            output::line("Partitions move there once it has joined: maree-db-cli partition list")?;
+            output::line("Partitions will move to the node once it has joined: see maree-db-cli partition list")?;
         } else if is_table {
             output::line(&format!("Syncing data ({})...", size(job.total_bytes)))?;
         }
@@ -191,7 +194,7 @@ pub async fn add(connection: &Connection, request: v1::AddNodeRequest, format: F
                 let text = if job.waits_for.is_empty() {
                     progress(job, began.elapsed())
                 } else {
-                    format!("waits for {}", job.waits_for)
+                    format!("waiting for {}", job.waits_for)
                 };
                 shown.show(&text);
                 Ok(())
@@ -201,7 +204,7 @@ pub async fn add(connection: &Connection, request: v1::AddNodeRequest, format: F
     }
     let is_it = |member: &&v1::Member| is_added(member.id, &member.addr);
     let is_in_place = |status: &v1::ClusterStatusResponse| {
-        // It may be leaving already.
+        // The new node may already be leaving again.
         let not_yet = [MemberStatus::Syncing, MemberStatus::Draining].map(|status| status.as_str());
         let mut members = status.members.iter();
         let has_joined = members.any(|member| is_it(&member) && !not_yet.contains(&member.status.as_str()));
@@ -224,20 +227,20 @@ pub async fn add(connection: &Connection, request: v1::AddNodeRequest, format: F
     }
     if is_removed(&status) {
         let what = format!(
-            "{} was removed meanwhile, and cannot tell whether the node at {} has joined",
+            "{} was removed in the meantime and cannot report whether the node at {} has joined",
             status.observed_by, request.addr
         );
         return Err(ApiError::new(ErrorCode::OutcomeUnknown, what)
-            .with_remedy("Ask another node: maree-db-cli cluster status.")
+            .with_remedy("Run maree-db-cli cluster status on another node.")
             .into());
     }
     let Some(member) = status.members.iter().find(is_it).filter(|_| is_in_place(&status)) else {
         let what = format!(
-            "the node at {} was not added: somebody has taken that back, or it was silent for 10 minutes",
+            "the node at {} was not added: the change was cancelled, or the node did not respond for 10 minutes",
             request.addr
         );
         let error = ApiError::new(ErrorCode::PreconditionFailed, what);
-        return Err(error.with_remedy("See there: maree-db-cli cluster status.").into());
+        return Err(error.with_remedy("Run maree-db-cli cluster status on that node.").into());
     };
     if !is_table {
         return output::json(&document(&status)?);
@@ -250,7 +253,7 @@ pub async fn add(connection: &Connection, request: v1::AddNodeRequest, format: F
     ))
 }
 
-/// `cluster add-node --cancel`. `node`: its name or address.
+/// Runs `cluster add-node --cancel`. `node` is the node's name or address.
 pub async fn cancel(connection: &Connection, node: String, format: Format) -> Result<Exit, Failure> {
     let jobs = get_jobs(connection).await?.jobs;
     let by_addr = jobs.iter().find(|job| job.addr == node);
@@ -270,23 +273,23 @@ pub async fn cancel(connection: &Connection, node: String, format: Format) -> Re
     }
     match format {
         Format::Json => output::json(&Jobs::from(&left)),
-        Format::Table if stays => output::line(&format!("{name} is not removed.")),
-        Format::Table => output::line(&format!("{name} is not added.")),
+        Format::Table if stays => output::line(&format!("Cancelled the removal of {name}.")),
+        Format::Table => output::line(&format!("Cancelled the addition of {name}.")),
     }
 }
 
-/// What the guide says of `--force`.
+/// The warning about `--force` from the clustering guide.
 const FORCE_WARNING: &str = "Warning: Forcing removal of a node that may still be running (network partition, not a crash) can cause a split-brain \
      scenario. Only use --force when you are certain the node is permanently unavailable.";
 
-/// `cluster remove-node`
+/// Runs `cluster remove-node`.
 pub async fn remove(connection: &Connection, name: String, force: bool, format: Format) -> Result<Exit, Failure> {
     let members = get_status(connection).await?.members;
     let all = match has_own_rights(connection).await? {
         true => connection.clone(),
         false => to_all(connection, &members, None),
     };
-    // Another node may get its name meanwhile.
+    // Track the member by ID, because another node may reuse its name in the meantime.
     let named = members.iter().find(|member| member.name == name);
     let mut removed_id = named.map(|member| member.id);
     let begun = connection
@@ -313,13 +316,13 @@ pub async fn remove(connection: &Connection, name: String, force: bool, format: 
             |job| job.node_id == id,
             |job| {
                 let waits = !job.waits_for.is_empty();
-                shown.show(&if waits { format!("waits for {}", job.waits_for) } else { String::new() });
+                shown.show(&if waits { format!("waiting for {}", job.waits_for) } else { String::new() });
                 Ok(())
             },
         )
         .await?;
     }
-    // The removed node may be asked, too: it knows no members any more.
+    // The status may come from the removed node itself, which no longer lists any members.
     let is_itself = |status: &v1::ClusterStatusResponse| {
         connection.endpoints().len() == 1 && status.observed_by == name && is_removed(status)
     };
@@ -332,9 +335,9 @@ pub async fn remove(connection: &Connection, name: String, force: bool, format: 
     if !is_gone(&status) {
         let error = ApiError::new(
             ErrorCode::PreconditionFailed,
-            format!("{name} is still a member: somebody has taken its removal back"),
+            format!("{name} is still a member: its removal was cancelled"),
         );
-        let remedy = "See maree-db-cli cluster status, and do not touch its data before it is gone.";
+        let remedy = "Check maree-db-cli cluster status, and do not touch the node's data until it has been removed.";
         return Err(error.with_remedy(remedy).into());
     }
     if !is_table {
@@ -348,14 +351,14 @@ pub async fn remove(connection: &Connection, name: String, force: bool, format: 
     output::line(&format!("{name} removed. Cluster: {}.", nodes(left)))
 }
 
-/// `cluster jobs`
+/// Runs `cluster jobs`.
 pub async fn jobs(connection: &Connection, format: Format) -> Result<Exit, Failure> {
     let jobs = get_jobs(connection).await?;
     if format == Format::Json {
         return output::json(&Jobs::from(&jobs));
     }
     if jobs.jobs.is_empty() {
-        return output::line("Nothing is under way.");
+        return output::line("No membership changes are in progress.");
     }
     let lines = jobs.jobs.iter().map(|job| {
         let mut line = format!("{} {} {}", job.kind, job.node, job.addr);
@@ -363,7 +366,7 @@ pub async fn jobs(connection: &Connection, format: Format) -> Result<Exit, Failu
             line.push_str(&format!(" {} of {}", size(job.done_bytes), size(job.total_bytes)));
         }
         if !job.waits_for.is_empty() {
-            line.push_str(&format!(", waits for {}", job.waits_for));
+            line.push_str(&format!(", waiting for {}", job.waits_for));
         }
         line + "\n"
     });
@@ -381,7 +384,7 @@ async fn set_drained(connection: &Connection, request: v1::DrainNodeRequest) -> 
     Ok(())
 }
 
-/// `cluster drain`
+/// Runs `cluster drain`.
 pub async fn drain(
     connection: &Connection,
     name: String,
@@ -397,32 +400,33 @@ pub async fn drain(
         return output::json(&document(&get_status(connection).await?)?);
     }
     output::line(&if dry_run {
-        format!("{name} can be drained: the others go on without it.")
+        format!("{name} can be drained: the cluster can continue without it.")
     } else if no_wait && crate::partition::is_spread(connection).await {
         format!("{name} is being drained. Its replicas move in the background: see maree-db-cli partition list.")
     } else {
-        format!("{name} is drained: it leads nothing and can be stopped. A restart ends that.")
+        format!("{name} is drained: it is not a leader and can be stopped. Restarting it clears the drain.")
     })
 }
 
-/// `cluster undrain`
+/// Runs `cluster undrain`.
 pub async fn undrain(connection: &Connection, name: String, format: Format) -> Result<Exit, Failure> {
     let request = v1::DrainNodeRequest { name: name.clone(), undrain: true, ..v1::DrainNodeRequest::default() };
     set_drained(connection, request).await?;
     match format {
         Format::Json => output::json(&document(&get_status(connection).await?)?),
-        Format::Table => output::line(&format!("{name} serves again.")),
+        Format::Table => output::line(&format!("{name} is back in service.")),
     }
 }
 
-/// `cluster finalize`
+/// Runs `cluster finalize`.
 pub async fn finalize(connection: &Connection, format: Format) -> Result<Exit, Failure> {
     // In BFT mode, release 0.2.0 reports success and does nothing.
     if crate::partition::is_unknown_to(connection).await && get_status(connection).await?.bft.is_some() {
         return Err(Failure::Local("this node still runs the previous release: upgrade all nodes first".into()));
     }
     let is_job = |job: &v1::Job| job.kind == JobKind::Finalize.as_str();
-    // In BFT mode the job also ends when approvals are withdrawn. Only a request that starts none proves success.
+    // In BFT mode, the job also disappears when approvals are withdrawn. Only a request that starts no job proves
+    // success.
     loop {
         let begun = connection
             .call(BEGIN, |channel, timeout_ms| async move {
@@ -440,7 +444,7 @@ pub async fn finalize(connection: &Connection, format: Format) -> Result<Exit, F
     }
     match format {
         Format::Json => output::json(&document(&get_status(connection).await?)?),
-        Format::Table => output::line("The upgrade is finished: no node can go back to the release before."),
+        Format::Table => output::line("The upgrade is finished: nodes can no longer be downgraded to the previous release."),
     }
 }
 

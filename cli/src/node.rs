@@ -1,4 +1,4 @@
-//! The command `node status`: a node with its daemons, groups and disk.
+//! The `node status` command, which shows a node's daemons, groups and disk.
 
 use crate::failure::{Exit, Failure};
 use crate::output::{self, Format};
@@ -9,10 +9,10 @@ use mareedb_api::{time, v1};
 use mareedb_client::Connection;
 use mareedb_client::Repeat;
 
-/// Commands about a node.
+/// Subcommands of `node`.
 #[derive(Subcommand)]
 pub enum Command {
-    /// Its daemons with restarts and last exits, its groups, its disk.
+    /// Show the node's daemons with their restarts and last exits, its groups and its disk usage.
     Status,
 }
 
@@ -27,14 +27,14 @@ impl Command {
     }
 }
 
-/// The status of the node that answers.
+/// Requests the status of whichever node responds.
 pub async fn get_status(connection: &Connection) -> Result<v1::NodeStatusResponse, Failure> {
     let asked = connection
         .call(Repeat::Read, async |channel, _| Connection::node(channel).status(v1::NodeStatusRequest {}).await);
     Ok(asked.await?.into_inner())
 }
 
-/// What protects the node.
+/// Formats the node's TLS, authentication, sandbox and audit status.
 fn security(told: &v1::Security) -> String {
     let mut lines = vec![format!("TLS: {}", told.tls_mode)];
     if !told.certificate.is_empty() {
@@ -45,28 +45,28 @@ fn security(told: &v1::Security) -> String {
         );
     }
     if !told.certificate_problem.is_empty() {
-        lines.push(format!("  The new file is not taken: {}", told.certificate_problem));
+        lines.push(format!("  The new certificate file was rejected: {}", told.certificate_problem));
     }
-    lines.extend(told.tls_problems.iter().map(|why| format!("  It fails with {why}")));
+    lines.extend(told.tls_problems.iter().map(|why| format!("  TLS failure with {why}")));
     if told.tls_mode == "permissive" {
         lines.push(format!(
-            "  Connections without it: {} of clients, {} of nodes",
+            "  Plaintext connections: {} from clients, {} from nodes",
             told.plain_clients, told.plain_peers
         ));
         let since = |caller: &v1::PlainCaller| ago(crate::now_ms().saturating_sub(caller.at_unix_ms));
         lines.extend(
             told.plain_callers
                 .iter()
-                .map(|caller| format!("  {} came without it {} ago", caller.address, since(caller))),
+                .map(|caller| format!("  {} connected without TLS {} ago", caller.address, since(caller))),
         );
     }
-    // SEC-12
+    // SEC-12: warn if the node is open to anonymous clients.
     let open =
-        if told.is_open { "; whoever reaches its ports may read and write all keys (docs/users.md)" } else { "" };
-    lines.push(format!("Users: {}{open}", if told.auth_mode.is_empty() { "not read yet" } else { &told.auth_mode }));
+        if told.is_open { "; anyone who can reach the node's ports can read and write all keys (docs/users.md)" } else { "" };
+    lines.push(format!("Authentication: {}{open}", if told.auth_mode.is_empty() { "not loaded yet" } else { &told.auth_mode }));
     lines.push(format!("Sandbox: {}", if told.sandbox_gap.is_empty() { "on" } else { &told.sandbox_gap }));
     if !told.audit_problem.is_empty() {
-        lines.push(format!("The audit log is not written: {}", told.audit_problem));
+        lines.push(format!("The audit log is not being written: {}", told.audit_problem));
     }
     lines.join("\n") + "\n"
 }
@@ -117,7 +117,7 @@ fn screen(status: &v1::NodeStatusResponse) -> String {
             disk.fsync_us_p99
         ));
         if let Some(why) = &disk.io_reason {
-            out.push_str(&format!("The log is written by threads, more slowly than over io_uring: {why}\n"));
+            out.push_str(&format!("The log uses threaded I/O, which is slower than io_uring: {why}\n"));
         }
     }
     out.extend(status.security.as_ref().map(security));

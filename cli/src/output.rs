@@ -1,4 +1,4 @@
-//! Writes to standard output and standard error. A closed pipe ends the command at once, without an error.
+//! Writes to standard output and standard error. A closed pipe stops the command immediately, without an error.
 
 use crate::failure::{Exit, Failure};
 use serde::Serialize;
@@ -7,19 +7,19 @@ use std::os::fd::AsFd;
 use tokio::io::Interest;
 use tokio::net::unix::pipe;
 
-/// Form of the output.
+/// Output format.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
 pub enum Format {
-    /// For people.
+    /// Human-readable text.
     Table,
-    /// For programs: the documents of the REST API.
+    /// Machine-readable JSON, as returned by the REST API.
     Json,
 }
 
 /// Writes bytes to standard output.
 ///
 /// # Errors
-/// [`Failure::Closed`]: the reader has closed it, so that commands which write in a loop end.
+/// Returns [`Failure::Closed`] if the reader has closed the pipe, so that commands that write in a loop stop.
 pub fn bytes(bytes: &[u8]) -> Result<Exit, Failure> {
     let mut out = io::stdout().lock();
     match out.write_all(bytes).and_then(|()| out.flush()) {
@@ -29,9 +29,9 @@ pub fn bytes(bytes: &[u8]) -> Result<Exit, Failure> {
     }
 }
 
-/// Completes when the reader of standard output has closed it; never if it is no pipe.
+/// Completes when the reader closes standard output. Never completes if standard output is not a pipe.
 pub async fn closed() {
-    // A duplicate, since the descriptor is closed afterwards. Files cannot be polled.
+    // Duplicate the descriptor, because it is closed on drop. Regular files cannot be polled.
     let watched = io::stdout().as_fd().try_clone_to_owned().and_then(pipe::Sender::from_owned_fd_unchecked);
     if let Ok(watched) = watched
         && let Ok(ready) = watched.ready(Interest::ERROR).await
@@ -42,7 +42,7 @@ pub async fn closed() {
     std::future::pending().await
 }
 
-/// Writes a text with a line end.
+/// Writes `text` followed by a newline.
 pub fn line(text: &str) -> Result<Exit, Failure> {
     bytes(format!("{text}\n").as_bytes())
 }
@@ -53,7 +53,7 @@ pub fn json<T: Serialize>(document: &T) -> Result<Exit, Failure> {
     line(&text)
 }
 
-/// The exit code of a verdict, once that is shown. It holds even if nobody reads the output.
+/// Returns a verdict's exit code after it has been printed, even if the reader has closed standard output.
 pub fn verdict(shown: Result<Exit, Failure>, exit: Exit) -> Result<Exit, Failure> {
     match shown {
         Ok(_) | Err(Failure::Closed) => Ok(exit),
@@ -61,17 +61,17 @@ pub fn verdict(shown: Result<Exit, Failure>, exit: Exit) -> Result<Exit, Failure
     }
 }
 
-/// A document as one line of JSON, for output with several of them.
+/// Serializes a document as one line of JSON, for output that contains several documents.
 pub fn compact<T: Serialize>(document: &T) -> Result<String, Failure> {
     serde_json::to_string(document).map_err(|error| Failure::Local(error.to_string()))
 }
 
-/// Writes whole lines to standard error; errors are ignored.
+/// Writes newline-terminated text to standard error, ignoring errors.
 pub fn to_stderr(text: &str) {
     let _ = io::stderr().lock().write_all(text.as_bytes());
 }
 
-/// Bytes as text for people: escaped, unless they are UTF-8 without control characters.
+/// Formats bytes for display. They are escaped unless they are valid UTF-8 without control characters.
 pub fn readable(bytes: &[u8]) -> String {
     match std::str::from_utf8(bytes) {
         Ok(text) if !text.chars().any(char::is_control) => text.to_owned(),

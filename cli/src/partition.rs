@@ -1,4 +1,4 @@
-//! The commands about partitions.
+//! The `partition` command.
 
 use crate::failure::{Exit, Failure};
 use crate::output::{self, Format, readable};
@@ -11,45 +11,45 @@ use std::ffi::OsString;
 use std::os::unix::ffi::OsStrExt;
 use std::time::Duration;
 
-/// How often a move is looked at.
+/// Interval between polls of a move's progress.
 const LOOK_INTERVAL: Duration = Duration::from_millis(200);
-/// The longest border that nodes accept.
+/// Maximum length of a boundary key that nodes accept.
 const BORDER_BYTES_MAX: usize = 256;
-/// Bytes of a border that the table shows.
+/// Maximum number of bytes of a boundary key shown in the table.
 const SHOWN_BYTES: usize = 32;
-const NO_MERGE: &str = "partitions cannot be merged: each has a log and a TamperLock chain of its own, and two of those cannot become one.\n       \
-    One that is not used costs next to nothing. To get a single partition back, restore a backup into a new cluster: docs/partitions.md.";
+const NO_MERGE: &str = "partitions cannot be merged: each has its own log and TamperLock chain, and these cannot be combined.\n       An idle partition uses almost no resources. To return to a single partition, restore a backup into a new cluster: see docs/partitions.md.";
 
-/// Commands about partitions.
+/// Subcommands of `partition`.
 #[derive(Subcommand)]
 pub enum Command {
-    /// Shows the partitions with their keys, sizes, leaders and nodes.
+    /// List the partitions with their key ranges, sizes, leaders and nodes.
     List,
-    /// Makes each key the first one of a new partition. A transaction with keys on both sides is refused from then on, and there is no merge.
+    /// Start a new partition at each key. Transactions that span a boundary are then rejected, and a split cannot be
+    /// undone.
     Split {
-        /// The keys, which need not exist.
+        /// Keys to split at. They do not need to exist.
         #[arg(required = true)]
         keys: Vec<OsString>,
     },
-    /// Moves a replica or the leadership of a partition, and keeps it there. Waits until that is done.
+    /// Move a partition's replica or leadership to a node, pin it there, and wait for the move to finish.
     #[command(group(ArgGroup::new("what").required(true)))]
     Move {
-        /// The partition's id.
+        /// Partition ID.
         id: u64,
-        /// The node that has the replica.
+        /// Node to move the replica from.
         #[arg(long, value_name = "NODE", requires = "to", group = "what")]
         from: Option<String>,
-        /// The node that gets it.
+        /// Node to move the replica to.
         #[arg(long, value_name = "NODE", requires = "from")]
         to: Option<String>,
-        /// The node that is to lead.
+        /// Node to transfer leadership to.
         #[arg(long, value_name = "NODE", group = "what")]
         leader: Option<String>,
-        /// Leaves replicas and leader to the planner again.
+        /// Return the replicas and the leader to automatic placement.
         #[arg(long, group = "what")]
         unpin: bool,
     },
-    /// Says why partitions cannot be merged, and what to do instead.
+    /// Explain why partitions cannot be merged, and what to do instead.
     #[command(alias = "merge-back")]
     Merge {
         /// Partitions or keys.
@@ -64,7 +64,7 @@ impl Command {
         let list = match self {
             Command::List => list(&connection).await?,
             Command::Split { keys } => {
-                // The splits before a failed one cannot be undone.
+                // On failure, still report the splits that succeeded, because they cannot be undone.
                 split(&connection, &keys, &mut said).await.inspect_err(|_| eprint!("{said}"))?
             }
             Command::Move { id, from, to, leader, unpin } => {
@@ -86,12 +86,12 @@ async fn list(connection: &Connection) -> Result<v1::PartitionList, Failure> {
     Ok(connection.call(Repeat::Read, call).await?.into_inner())
 }
 
-/// Whether the partitions are spread. A node of an earlier release has no such list.
+/// Returns whether partitions use spread placement. Returns `false` for earlier releases, which cannot list partitions.
 pub async fn is_spread(connection: &Connection) -> bool {
     list(connection).await.is_ok_and(|list| list.replication_factor.is_some())
 }
 
-/// Whether the node runs a release from before partitions, which is 0.2.0 or older.
+/// Returns whether the node runs a release without partition support (0.2.0 or older).
 pub async fn is_unknown_to(connection: &Connection) -> bool {
     matches!(list(connection).await, Err(Failure::Api(error)) if error.code == mareedb_api::ErrorCode::Unsupported)
 }
@@ -99,14 +99,14 @@ pub async fn is_unknown_to(connection: &Connection) -> bool {
 async fn split(connection: &Connection, keys: &[OsString], said: &mut String) -> Result<v1::PartitionList, Failure> {
     if let Some(bytes) = keys.iter().map(|key| key.len()).find(|bytes| !(1..=BORDER_BYTES_MAX).contains(bytes)) {
         let why = format!(
-            "a key has {bytes} bytes, but a partition begins at one of 1 to {BORDER_BYTES_MAX}; nothing was split"
+            "a split key has {bytes} bytes, but must have 1 to {BORDER_BYTES_MAX}; nothing was split"
         );
         return Err(Failure::Api(mareedb_api::ApiError::bad_request(why)));
     }
     let (mut progress, mut list) = (Progress::new(), v1::PartitionList::default());
     for (done, key) in keys.iter().map(|key| key.as_bytes()).enumerate() {
         progress.show(&format!("splitting: {done} of {}", keys.len()));
-        // Asked again it changes nothing.
+        // A split is idempotent, so it is safe to retry.
         let call = |channel, timeout_ms| {
             let request = v1::SplitRequest { key: key.to_vec().into(), timeout_ms };
             async move { Connection::partitioning(channel).split(request).await }
@@ -142,26 +142,27 @@ async fn move_one(
             !own.voters.contains(to) && !own.arriving.contains(to)
         };
         if *unpin {
-            break format!("The planner places partition {id} again.\n");
+            break format!("Partition {id} is placed automatically again.\n");
         } else if own.leader.as_ref() == Some(leader) {
             break format!("{leader} leads partition {id}.\n");
         } else if own.voters.contains(to) && own.leaving.is_empty() {
             break format!("Partition {id} has moved from {from} to {to}.\n");
         } else if is_given_up {
             return Err(Failure::Local(format!(
-                "the move of partition {id} was given up, since {to}{leader} cannot take it: see maree-db-cli cluster status"
+                "the move of partition {id} was abandoned because {to}{leader} cannot accept it: see maree-db-cli cluster status"
             )));
         }
-        progress.show(&format!("moving partition {id} to {to}{leader}; the move goes on if this command is ended"));
+        progress.show(&format!("moving partition {id} to {to}{leader}; the move continues if this command is interrupted"));
         tokio::time::sleep(LOOK_INTERVAL).await;
         now = list(connection).await?;
     };
     Ok(now)
 }
 
-/// Waits until the partitions of a drained node have moved to the others, as long as the planner moves some.
+/// Waits until a drained node's partitions have moved to other nodes, or until the planner stops moving them.
 pub async fn await_moved_from(connection: &Connection, name: &str) -> Result<(), Failure> {
-    /// After so many looks without a move no other node can take the rest.
+    /// Number of consecutive polls without a move after which no other node is assumed to accept the remaining
+    /// partitions.
     const CALM_LOOKS: u32 = 10;
     let (mut progress, mut calm) = (Progress::new(), 0);
     while calm < CALM_LOOKS {
@@ -225,7 +226,7 @@ fn screen(list: &v1::PartitionList) -> String {
     let mut out = format!("{}\nPlacement: {placement}. Splits by size: {splits}.\n", aligned(&rows));
     if !list.differing_nodes.is_empty() {
         out += &format!(
-            "The files of {} say otherwise. A change takes effect when all files say the same.\n",
+            "The configuration differs on {}. A change takes effect once all nodes have the same settings.\n",
             list.differing_nodes.join(", ")
         );
     }

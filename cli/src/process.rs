@@ -1,4 +1,4 @@
-//! Signals to this process, and the commands that it runs.
+//! Signal handling and child process management.
 
 use crate::failure::Failure;
 use nix::libc;
@@ -11,13 +11,13 @@ use std::process::{Child, Command, ExitStatus};
 use std::task::Poll;
 use tokio::signal::unix::{self, SignalKind, signal};
 
-/// Makes a command get a signal when the thread that starts it ends, also by SIGKILL.
+/// Arranges for the child to receive `signal` when the thread that spawned it dies, even from SIGKILL.
 pub fn end_with_parent(command: &mut Command, signal: Signal) -> &mut Command {
-    // SAFETY: one system call, which allocates nothing.
+    // SAFETY: The closure makes a single system call and does not allocate.
     unsafe { command.pre_exec(move || Ok(nix::sys::prctl::set_pdeathsig(signal)?)) }
 }
 
-/// Does some work. SIGINT, SIGTERM or SIGHUP drop it, so that it can clean up.
+/// Runs `work` to completion. On SIGINT, SIGTERM or SIGHUP, drops it instead, so that its destructors clean up.
 pub async fn until_signal<T>(work: impl Future<Output = Result<T, Failure>>) -> Result<T, Failure> {
     let mut signals = Signals::new().map_err(|error| Failure::Local(error.to_string()))?;
     tokio::select! {
@@ -26,22 +26,22 @@ pub async fn until_signal<T>(work: impl Future<Output = Result<T, Failure>>) -> 
     }
 }
 
-/// A command's exit code, as shells show it.
+/// Converts an exit status to the code that a shell would report.
 pub fn exit_code(status: ExitStatus) -> u8 {
     let code = status.code().or(status.signal().map(|signal| 128 + signal));
     code.and_then(|code| u8::try_from(code).ok()).unwrap_or(1)
 }
 
-/// Whether this process was started with a signal ignored, as by `nohup`.
+/// Returns whether this process was started with `signal` ignored, for example by `nohup`.
 fn is_ignored(signal: Signal) -> bool {
-    // SAFETY: it is made of numbers, which may be zero; and without a new action nothing is changed.
+    // SAFETY: All zeroes is a valid `sigaction`, and a call with a null new action changes nothing.
     unsafe {
         let mut old: libc::sigaction = std::mem::zeroed();
         libc::sigaction(signal as i32, std::ptr::null(), &raw mut old) == 0 && old.sa_sigaction == libc::SIG_IGN
     }
 }
 
-/// The signals that end this command, and the one that says that a child has ended.
+/// Listeners for the termination signals and SIGCHLD.
 pub struct Signals(Vec<(Signal, unix::Signal)>);
 
 impl Signals {
@@ -60,7 +60,7 @@ impl Signals {
         .await
     }
 
-    /// Waits for a signal that ends this command. Returns a failure with the exit code that shells show.
+    /// Waits for a termination signal. Returns a failure with the exit code that a shell would report.
     pub async fn stop(&mut self) -> Failure {
         loop {
             match self.next().await {
@@ -70,7 +70,8 @@ impl Signals {
         }
     }
 
-    /// Waits for a child's end, and passes signals on to it. A shell that a signal ends leaves its children running: those are ended, and waited for.
+    /// Waits for a child to exit, forwarding signals to it. A shell killed by a signal leaves its own children running,
+    /// so those are terminated and awaited too.
     pub async fn wait_for(&mut self, child: &mut Child) -> std::io::Result<ExitStatus> {
         let mut was_signalled = false;
         let status = loop {
@@ -89,7 +90,7 @@ impl Signals {
             let mut told: HashSet<u32> = descendants(std::process::id()).into_iter().collect();
             told.iter().for_each(|pid| send(*pid, Signal::SIGTERM));
             while has_children() {
-                // A process that was forked after the list was read is adopted when its parent ends.
+                // A process that was forked after the list was read is adopted when its parent exits.
                 for orphan in children(std::process::id()) {
                     if told.insert(orphan) {
                         send(orphan, Signal::SIGTERM);
@@ -106,7 +107,7 @@ impl Signals {
     }
 }
 
-/// Reaps the adopted children that have ended.
+/// Reaps adopted children that have exited.
 fn reap_all_but(own: &Child) {
     let look = WaitPidFlag::WEXITED | WaitPidFlag::WNOHANG | WaitPidFlag::WNOWAIT;
     while let Ok(Some(pid)) = waitid(Id::All, look).map(|status| status.pid())
@@ -116,17 +117,17 @@ fn reap_all_but(own: &Child) {
     }
 }
 
-/// Kills a child, and all other processes below this one, also those that are made meanwhile.
+/// Kills a child and all other descendants of this process, including those spawned in the meantime.
 pub fn kill_all(child: &mut Child) {
     let _ = child.kill().and_then(|()| child.wait());
-    // One that hangs in the kernel does not end, and does nothing more.
+    // Limit the attempts. A process that is stuck in the kernel does not exit, but it runs no more code either.
     for _ in (0..100).take_while(|_| has_children()) {
         send_to_all(Signal::SIGKILL);
         std::thread::sleep(std::time::Duration::from_millis(1));
     }
 }
 
-/// Reaps the children that have ended, and says whether others live.
+/// Reaps children that have exited, and returns whether any are still running.
 fn has_children() -> bool {
     loop {
         match waitpid(None, Some(WaitPidFlag::WNOHANG)) {
@@ -146,17 +147,17 @@ fn children(pid: u32) -> Vec<u32> {
     pids.filter_map(|pid| pid.parse().ok()).collect()
 }
 
-/// The processes below one, which a shell would leave running.
+/// Returns all descendants of a process, which a killed shell would leave running.
 fn descendants(pid: u32) -> Vec<u32> {
     children(pid).into_iter().flat_map(|child| [vec![child], descendants(child)].concat()).collect()
 }
 
 fn send(pid: u32, signal: Signal) {
-    // It may have ended.
+    // The process may have exited already.
     let _ = kill(Pid::from_raw(pid.cast_signed()), signal);
 }
 
-/// Sends a signal to all processes below this one, which adopts those whose parents have ended.
+/// Sends a signal to all descendants of this process, including the orphans that it has adopted.
 pub fn send_to_all(signal: Signal) {
     for pid in descendants(std::process::id()) {
         send(pid, signal);

@@ -1,14 +1,14 @@
-//! Runs another program of this machine, for so long and no longer.
+//! Runs an external program with a timeout.
 
 use std::io::Read;
 use std::process::{Command, Stdio};
 use std::sync::mpsc;
 use std::time::Duration;
 
-/// What a program writes to standard output, at most `bytes_max` of it.
+/// Runs a program and returns up to `bytes_max` bytes of its standard output.
 ///
 /// # Errors
-/// It is not there, fails, or takes longer than `limit`, after which it is ended.
+/// Returns an error if the program cannot be started, fails, or exceeds `limit`, in which case it is killed.
 pub fn output(program: &str, arguments: &[&str], bytes_max: u64, limit: Duration) -> Result<Vec<u8>, String> {
     let mut child = Command::new(program)
         .args(arguments)
@@ -22,19 +22,19 @@ pub fn output(program: &str, arguments: &[&str], bytes_max: u64, limit: Duration
         std::thread::spawn(move || {
             let mut bytes = Vec::new();
             let result = pipe.take(bytes_max).read_to_end(&mut bytes);
-            // Nobody waits any more if it took too long.
+            // The receiver is gone after a timeout.
             let _ = sender.send(result.map(|_| bytes));
         });
     }
     let read = read.recv_timeout(limit);
     if !matches!(&read, Ok(Ok(bytes)) if (bytes.len() as u64) < bytes_max) {
-        // It may still write, or do nothing.
+        // The program may still be writing, or may be hung.
         let _ = child.kill();
         let _ = child.wait();
         return match read {
             Ok(Ok(bytes)) => Ok(bytes),
             Ok(Err(error)) => Err(format!("{program}: {error}")),
-            Err(_) => Err(format!("{program}: not done after {limit:?}")),
+            Err(_) => Err(format!("{program}: timed out after {limit:?}")),
         };
     }
     match (child.wait(), read) {
@@ -59,7 +59,7 @@ mod tests {
         assert!(shell("exit 3", 100, LONG).unwrap_err().contains('3'));
         let began = Instant::now();
         let late = shell("exec sleep 50", 100, Duration::from_millis(50));
-        assert!(late.unwrap_err().contains("not done after 50ms"));
+        assert!(late.unwrap_err().contains("timed out after 50ms"));
         assert!(began.elapsed() < Duration::from_secs(40));
         assert!(output("no-such-program", &[], 1, LONG).is_err());
     }

@@ -1,6 +1,8 @@
-//! The command `scan`: reads a range page by page. If a page does not come, it goes on at the next endpoint after the last key, at the same revision.
+//! The `scan` command, which reads a range page by page. If a page does not arrive, the scan resumes on the next
+//! endpoint, after the last key and at the same revision.
 //!
-//! A scan of several pages goes on at the node that leads the keys, so that the others do not pass through a second node.
+//! A multi-page scan switches to the leader for its keys, so that the remaining pages are not forwarded through a
+//! second node.
 
 use crate::failure::{Exit, Failure};
 use crate::kv::{Freshness, document};
@@ -18,28 +20,28 @@ use std::pin::Pin;
 use tokio::time::timeout;
 use tonic::Streaming;
 
-/// Lists the keys with a prefix.
+/// List the keys with a prefix.
 #[derive(Args)]
 pub struct Scan {
-    /// The prefix; empty: all keys.
+    /// Key prefix. An empty prefix matches all keys.
     #[arg(default_value = "")]
     prefix: OsString,
-    /// At most so many; 0: all.
+    /// Maximum number of keys to list. Use 0 for no limit.
     #[arg(long, default_value_t = 0)]
     limit: u64,
-    /// Only keys.
+    /// Omit the values.
     #[arg(long)]
     keys_only: bool,
-    /// As of this revision.
+    /// Read as of this revision.
     #[arg(long)]
     revision: Option<u64>,
-    /// As of this time, for example 2026-12-18T10:00Z, or 10m for ten minutes ago.
+    /// Read as of this time, for example 2026-12-18T10:00Z, or 10m for ten minutes ago.
     #[arg(long, value_name = "TIME", value_parser = crate::time_ms, conflicts_with_all = ["revision"])]
     at: Option<u64>,
-    /// key, key-descending, newest (by the last write) or oldest (by creation).
+    /// Sort order: key, key-descending, newest (by last write) or oldest (by creation).
     #[arg(long, default_value = "key")]
     order: Order,
-    /// Only how many keys there are.
+    /// Print only the number of keys.
     #[arg(long, conflicts_with_all = ["limit", "keys_only", "order"])]
     count: bool,
     #[command(flatten)]
@@ -85,7 +87,7 @@ impl Scan {
                     (page, pages) = open(&connection, &request).await?;
                     continue;
                 }
-                // Longer than the node's own timeout, so that the node can report that.
+                // Wait longer than the node's own timeout, so that the node can report its error first.
                 next = timeout(connection.timeout(), pages.message()) => next,
             };
             page = match next {
@@ -125,7 +127,8 @@ async fn count(connection: &Connection, request: &v1::RangeRequest, format: Form
     }
 }
 
-/// Waits for the address of the node that leads the rest of the scan: for ever, if that is the one that is asked or nobody.
+/// Resolves to the address of the leader for the rest of the scan. Never resolves if the current endpoint is the leader
+/// or no leader is reachable.
 fn leader_elsewhere(connection: &Connection, rest: &v1::RangeRequest) -> impl Future<Output = String> + use<> {
     let asked = connection.to(connection.endpoint(), connection.timeout());
     let found = leader::elsewhere(asked, rest.start.to_vec());
@@ -148,7 +151,7 @@ async fn open(
             request.timeout_ms = timeout_ms;
             async move {
                 let mut pages = Connection::kv(channel).range(request).await?.into_inner();
-                // With the first page, since headers alone do not show that the node works.
+                // Wait for the first page, because response headers alone do not prove that the node is working.
                 Ok((pages.message().await?, pages))
             }
         })
@@ -156,7 +159,7 @@ async fn open(
         .map_err(Failure::from)
 }
 
-/// Requests the missing page from the next endpoint, unless `failure` would be the same there.
+/// Resumes the scan on the next endpoint, unless `failure` would also occur there.
 async fn resume(
     connection: &Connection,
     request: &v1::RangeRequest,
@@ -174,7 +177,7 @@ async fn resume(
     Ok(page)
 }
 
-/// Changes a request to the rest of the scan after a page; `true`: the limit is reached.
+/// Advances `request` past `page`. Returns `true` if the limit has been reached.
 fn advance(request: &mut v1::RangeRequest, page: &v1::RangeResponse) -> bool {
     mareedb_client::continue_after(request, page.revision, page.items.last());
     if request.limit == 0 {
@@ -201,6 +204,6 @@ mod tests {
         assert_eq!(&request.start[..], b"a\x7f2\0");
         assert_eq!(&request.end[..], b"a\x80");
         assert_eq!((request.limit, request.revision), (1, 77));
-        assert!(advance(&mut request, &page(&[b"a\x7f3"])), "the limit is met");
+        assert!(advance(&mut request, &page(&[b"a\x7f3"])), "the limit should be reached");
     }
 }

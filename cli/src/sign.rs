@@ -1,4 +1,4 @@
-//! Signed writes in BFT mode: `--sign-key` of `put`, `del` and `txn`, and the command `key`.
+//! Signed writes in BFT mode: the `key` command, and the `--sign-key` option of `put`, `del` and `txn`.
 
 use crate::bft::get_bft;
 use crate::failure::{Exit, Failure};
@@ -18,20 +18,20 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
-/// A signature is valid for so long after the request's time limit: clocks differ.
+/// How long a signature remains valid beyond the request timeout, to allow for clock skew.
 const VALID: Duration = Duration::from_secs(10);
 
-/// Commands about a client's key.
+/// Subcommands of `key`.
 #[derive(Subcommand)]
 pub enum Command {
-    /// Makes a new Ed25519 key, and prints its public half. The file must not exist.
+    /// Generate an Ed25519 key and print its public key. The file must not exist.
     Create {
-        /// The file for the secret, in PEM as OpenSSL writes it.
+        /// File to write the private key to, in OpenSSL-compatible PEM format.
         file: PathBuf,
     },
-    /// Prints the public half of a key, for `cluster guard`.
+    /// Print the public key for use with `cluster guard`.
     Show {
-        /// The file with the secret.
+        /// Private key file.
         file: PathBuf,
     },
 }
@@ -42,7 +42,7 @@ fn load(path: &Path) -> Result<SigningKey, Failure> {
     let lines: Vec<&str> = text.trim_start_matches('\u{feff}').trim().lines().map(str::trim).collect();
     SigningKey::from_pkcs8_pem(&lines.join("\n")).map_err(|_| {
         Failure::Usage(format!(
-            "{} is no Ed25519 private key in PEM without a passphrase\n       Make one: maree-db-cli key create FILE",
+            "{} is not an unencrypted Ed25519 private key in PEM format\n       To generate one: maree-db-cli key create FILE",
             path.display()
         ))
     })
@@ -52,7 +52,7 @@ fn create(path: &Path) -> Result<SigningKey, Failure> {
     let failed = |error: &dyn std::fmt::Display| Failure::Local(format!("{}: {error}", path.display()));
     let mut secret_key = [0; 32];
     getrandom::fill(&mut secret_key).map_err(|error| failed(&error))?;
-    // Without the public half, which older versions of OpenSSL do not read.
+    // Omit the public key, because older versions of OpenSSL cannot read files that include it.
     let pem =
         KeypairBytes { secret_key, public_key: None }.to_pkcs8_pem(LineEnding::LF).map_err(|error| failed(&error))?;
     let file = File::options().write(true).create_new(true).mode(0o600).open(path);
@@ -75,16 +75,16 @@ impl Command {
     }
 }
 
-/// The option of `put`, `del` and `txn`.
+/// Signing option of `put`, `del` and `txn`.
 #[derive(Args)]
 pub struct SignOption {
-    /// In BFT mode: signs the write with this key, so that no node can alter or repeat it, and guards let it pass.
+    /// In BFT mode, sign the write with this key, so that guards accept it and no node can alter or replay it.
     #[arg(long, value_name = "FILE", env = "MAREEDB_SIGN_KEY")]
     sign_key: Option<PathBuf>,
 }
 
 impl SignOption {
-    /// The signature of a write whose content `add` puts into the text; empty without the option.
+    /// Signs the write that `add` appends to the signed text. Returns an empty string if `--sign-key` is not set.
     pub async fn sign(
         &self,
         connection: &Connection,
@@ -105,7 +105,7 @@ impl SignOption {
     }
 }
 
-/// Adds the conditions of a put or a deletion.
+/// Adds the conditions of a put or delete to the signed text.
 pub fn add_conditions(text: &mut SignedText, key: &[u8], if_revision: Option<u64>, if_absent: bool) {
     if let Some(revision) = if_revision {
         text.compare(key, Operator::Equal, Operand::ModRevision(revision));
@@ -115,7 +115,8 @@ pub fn add_conditions(text: &mut SignedText, key: &[u8], if_revision: Option<u64
     }
 }
 
-/// Adds a transaction. What is malformed, or cannot be signed, is left out: the node refuses it.
+/// Adds a transaction to the signed text. Parts that are malformed or cannot be signed are skipped, because the node
+/// rejects them.
 pub fn add_txn(text: &mut SignedText, txn: &v1::TxnRequest) {
     use v1::compare::{Operator as Given, Target};
     use v1::op::Op;

@@ -1,4 +1,4 @@
-//! What a path of the command line stands for: a file, a link to one, a pipe, or standard input or output.
+//! Resolves path arguments to files, symlinks, pipes, or standard input and output.
 
 use crate::failure::Failure;
 use std::fs::{File, Metadata};
@@ -7,14 +7,14 @@ use std::os::fd::{AsFd, AsRawFd};
 use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::path::{Path, PathBuf};
 
-/// The failure of a local file.
+/// Creates a failure for an error on a local file.
 pub fn local(path: &Path, error: impl std::fmt::Display) -> Failure {
     Failure::Local(format!("{}: {error}", path.display()))
 }
 
-/// Where a command writes.
+/// The destination of a command's output.
 pub enum Destination {
-    /// A regular file, which may not exist yet. Links are resolved, so that they stay when it is replaced.
+    /// A regular file, which may not exist yet. Symlinks are resolved, so that replacing the file preserves them.
     File(PathBuf),
     /// Standard output, a pipe or a character device.
     Stream(File),
@@ -31,7 +31,7 @@ fn is_standard_output(found: &Metadata) -> bool {
 }
 
 impl Destination {
-    /// For a named pipe this waits for its reader.
+    /// Resolves an output path. For a named pipe, this blocks until there is a reader.
     pub fn of(path: &Path) -> Result<Destination, Failure> {
         let usage = |what| Err(Failure::Usage(format!("{} is {what}", path.display())));
         let destination = match path.metadata() {
@@ -42,16 +42,16 @@ impl Destination {
             Ok(found) if found.file_type().is_fifo() || found.file_type().is_char_device() => {
                 File::options().write(true).open(path).map(Destination::Stream)
             }
-            Ok(_) => return usage("no file: name one, or - for standard output"),
-            // The link would be replaced by the file, which was meant for elsewhere.
-            Err(_) if path.is_symlink() => return usage("a link to nothing: name its target"),
+            Ok(_) => return usage("not a file: specify a file, or - for standard output"),
+            // Writing would replace the symlink itself instead of creating its target.
+            Err(_) if path.is_symlink() => return usage("a dangling symlink: specify its target instead"),
             Err(_) => Ok(Destination::File(path.to_owned())),
         };
         destination.map_err(|error| local(path, error))
     }
 }
 
-/// Writes to a stream whose reader may have gone.
+/// Writes to a stream. Returns [`Failure::Closed`] if the reader has closed it.
 pub fn write_to(stream: &mut File, path: &Path, bytes: &[u8]) -> Result<(), Failure> {
     stream.write_all(bytes).map_err(|error| match error.kind() {
         io::ErrorKind::BrokenPipe => Failure::Closed,
@@ -59,10 +59,11 @@ pub fn write_to(stream: &mut File, path: &Path, bytes: &[u8]) -> Result<(), Fail
     })
 }
 
-/// An input that can be read more than once. A pipe is copied to a temporary file without a name, which goes with this process.
+/// An input that can be read more than once. A pipe is copied to an unnamed temporary file, which disappears when this
+/// process exits.
 pub struct Input {
     pub file: File,
-    /// What messages call it.
+    /// The name to use in messages.
     pub name: PathBuf,
 }
 
@@ -70,7 +71,7 @@ impl Input {
     pub fn open(path: &Path) -> Result<Input, Failure> {
         let (mut pipe, name): (Box<dyn io::Read>, PathBuf) = match path == Path::new("-") {
             true => (Box::new(io::stdin()), "standard input".into()),
-            false if path.is_dir() => return Err(local(path, "it is a directory: name a file in it")),
+            false if path.is_dir() => return Err(local(path, "is a directory: specify a file instead")),
             false => match File::open(path).map_err(|error| local(path, error))? {
                 file if path.is_file() => return Ok(Input { file, name: path.to_owned() }),
                 pipe => (Box::new(pipe), path.to_owned()),
@@ -78,12 +79,12 @@ impl Input {
         };
         let mut file = temporary_file()?;
         io::copy(&mut pipe, &mut file).map_err(|error| {
-            local(&name, format!("{error}; nothing was done. A pipe is copied to a file in TMPDIR first."))
+            local(&name, format!("{error}; nothing was done. Piped input is first copied to a file in TMPDIR."))
         })?;
         Ok(Input { file, name })
     }
 
-    /// A path that opens it at its beginning.
+    /// Returns a path that reopens the input from the start.
     pub fn path(&self) -> PathBuf {
         if self.name.is_file() && self.file.metadata().is_ok_and(|own| own.nlink() > 0) {
             return self.name.clone();
@@ -92,7 +93,7 @@ impl Input {
     }
 }
 
-/// A file in `TMPDIR` without a name.
+/// Creates an unnamed file in `TMPDIR`.
 pub fn temporary_file() -> Result<File, Failure> {
     tempfile::tempfile().map_err(|error| local(&std::env::temp_dir(), error))
 }

@@ -1,8 +1,8 @@
-//! Formats aligned tables, numbers, sizes and durations for people.
+//! Human-readable formatting of tables, numbers, sizes and durations.
 
 use unicode_width::UnicodeWidthStr;
 
-/// Aligns the columns of rows by their width on a terminal; the last column is not padded.
+/// Formats rows with their columns aligned by display width. The last column is not padded.
 pub fn aligned(rows: &[Vec<String>]) -> String {
     let columns = rows.iter().map(Vec::len).max().unwrap_or(0);
     let widths: Vec<usize> = (0..columns)
@@ -23,7 +23,7 @@ pub fn aligned(rows: &[Vec<String>]) -> String {
     out
 }
 
-/// A number with separators: 14,203.
+/// Formats a number with thousands separators, such as 14,203.
 pub fn thousands(number: u64) -> String {
     let digits = number.to_string();
     let mut out = String::new();
@@ -36,7 +36,7 @@ pub fn thousands(number: u64) -> String {
     out
 }
 
-/// Bytes with a unit: 12.4 GB.
+/// Formats a size in decimal units, such as 12.4 GB.
 pub fn size(bytes: u64) -> String {
     let units = ["B", "kB", "MB", "GB", "TB", "PB"];
     let mut value = bytes as f64;
@@ -48,7 +48,7 @@ pub fn size(bytes: u64) -> String {
     if unit == 0 { format!("{bytes} B") } else { format!("{value:.1} {}", units[unit]) }
 }
 
-/// Milliseconds as a duration for people: 340 ms, 1.9 s, 12 s, 3 min, 2 h 5 min.
+/// Formats milliseconds as a duration, such as 340 ms, 1.9 s, 12 s, 3 min or 2 h 5 min.
 pub fn ago(ms: u64) -> String {
     match ms {
         0..1_000 => format!("{ms} ms"),

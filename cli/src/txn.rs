@@ -1,4 +1,4 @@
-//! The command `txn`: runs a transaction from a JSON document.
+//! The `txn` command, which runs a transaction from a JSON document.
 
 use crate::failure::{Exit, Failure};
 use crate::kv::{content, key_or_random};
@@ -13,15 +13,15 @@ use mareedb_client::Repeat;
 use mareedb_trust::receipt::Written;
 use std::path::PathBuf;
 
-/// Runs a transaction.
+/// Run a transaction.
 #[derive(Args)]
 pub struct Txn {
-    /// JSON file as `POST /v1/txn` takes it; - reads standard input.
+    /// JSON file in the format of `POST /v1/txn`, or - for standard input.
     file: PathBuf,
-    /// Byte strings in the file are base64 instead of plain text.
+    /// Read the byte strings in the file as base64 instead of plain text.
     #[arg(long)]
     base64: bool,
-    /// Repeats with the same key take effect once.
+    /// Apply the request only once, even if it is retried with the same idempotency key.
     #[arg(long)]
     idempotency_key: Option<String>,
     #[command(flatten)]
@@ -41,7 +41,7 @@ impl Txn {
         let mut ops = request.success.iter().chain(&request.failure);
         if receipt.is_some() && ops.any(|op| matches!(op.op, Some(v1::op::Op::DeleteRange(_) | v1::op::Op::Take(_)))) {
             return Err(usage_error(
-                &"a receipt needs a transaction that names all keys that it writes: no delete_range, no take",
+                &"a receipt requires a transaction that lists every key it writes: delete_range and take are not supported",
             ));
         }
         let key = key_or_random(self.idempotency_key)?;
@@ -67,7 +67,7 @@ impl Txn {
     }
 }
 
-/// What a transaction has written: the puts of the branch that was taken, and its deletions of keys that were there.
+/// Returns the writes of the executed branch: its puts, and its deletions of keys that existed.
 fn writes(request: &v1::TxnRequest, done: &v1::TxnResponse) -> Vec<Written> {
     use v1::op::Op;
     use v1::op_result::Result as Outcome;
@@ -82,7 +82,8 @@ fn writes(request: &v1::TxnRequest, done: &v1::TxnResponse) -> Vec<Written> {
     branch.iter().zip(&done.results).filter_map(written).collect()
 }
 
-/// The answer for programs, in base64 as in other commands: the transaction was applied, so no value may make its output fail.
+/// Converts the response to a JSON document. It uses base64, as other commands do, because no value may make the output
+/// fail after the transaction has been applied.
 fn document(done: &v1::TxnResponse) -> Result<TxnAnswer, Failure> {
     TxnAnswer::from_proto(done, Encoding::Base64).map_err(local)
 }
@@ -91,7 +92,8 @@ fn local(error: TextError) -> Failure {
     Failure::Local(error.to_string())
 }
 
-/// The answer for people, in the transaction's encoding, or in base64 with a note if it is no text.
+/// Formats the response in the transaction's encoding. Falls back to base64, with a note, if the response is not valid
+/// UTF-8.
 fn screen(done: &v1::TxnResponse, encoding: Encoding) -> Result<String, Failure> {
     let (answer, note) = match TxnAnswer::from_proto(done, encoding) {
         Ok(answer) => (answer, ""),
@@ -112,7 +114,7 @@ mod tests {
     use super::*;
     use mareedb_api::v1::op_result::{Get, Result as Kind};
 
-    /// The answer to a transaction that has read this value.
+    /// Builds the response of a transaction that read `value`.
     fn read(value: &'static [u8]) -> v1::TxnResponse {
         let item = v1::Item {
             key: "k".into(),

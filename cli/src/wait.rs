@@ -1,4 +1,5 @@
-//! The command `cluster wait`: returns once nodes have come back, for scripts that restart or upgrade one after the other.
+//! The `cluster wait` command, which waits for nodes to rejoin. It is intended for scripted rolling restarts and
+//! upgrades.
 
 use crate::cluster::{document, get_status};
 use crate::failure::{Exit, Failure};
@@ -9,30 +10,30 @@ use mareedb_api::{ApiError, ErrorCode};
 use mareedb_client::Connection;
 use std::time::{Duration, Instant};
 
-/// Time between two looks.
+/// Interval between polls.
 const INTERVAL: Duration = Duration::from_millis(200);
-/// Time that a look has even at the end of the limit.
+/// Minimum timeout for a poll, even when the time limit is about to expire.
 const SHORTEST: Duration = Duration::from_millis(500);
 
-/// What is waited for.
+/// The condition to wait for.
 pub struct Awaited {
-    /// Nothing but the cluster's verdict matters.
+    /// Whether to check only the cluster's verdict.
     pub only_healthy: bool,
-    /// The node; `None`: all.
+    /// The node to wait for, or `None` for all nodes.
     pub node: Option<String>,
-    /// The version that it has to run; `None`: any.
+    /// The version that the node must run, or `None` for any version.
     pub version: Option<String>,
-    /// For how long.
+    /// Maximum time to wait.
     pub limit: Duration,
 }
 
 impl Awaited {
-    /// Waits until the node, or each, is online with that version, and the cluster is healthy.
+    /// Waits until the selected nodes are online with the required version and the cluster is healthy.
     pub async fn run(self, connection: &Connection, format: Format) -> Result<Exit, Failure> {
         let began = Instant::now();
         let mut shown = String::new();
         loop {
-            // A node that does not answer holds up nothing beyond the limit.
+            // An unresponsive node must not extend the wait beyond the limit.
             let left = self.limit.saturating_sub(began.elapsed()).max(SHORTEST);
             let connection = &connection.with_timeout(connection.timeout().min(left));
             let (why, exit) = match get_status(connection).await {
@@ -41,8 +42,8 @@ impl Awaited {
                     None if format == Format::Json => return output::json(&document(&status)?),
                     None => return output::bytes(self.report(&status).as_bytes()),
                 },
-                // The node that is asked may be the one that restarts.
-                Err(failure @ Failure::NoConnection(_)) => ("no node answers".to_owned(), failure.exit()),
+                // The endpoint may be the node that is restarting.
+                Err(failure @ Failure::NoConnection(_)) => ("no node responded".to_owned(), failure.exit()),
                 Err(Failure::Api(error)) if error.code == ErrorCode::NotReady => (error.message, Exit::Failed),
                 Err(failure) => return Err(failure),
             };
@@ -51,7 +52,8 @@ impl Awaited {
                 return Ok(exit);
             }
             if why != shown {
-                // A node that has just started hears of the others in a moment. What to do if it does not is said in the end.
+                // A node that has just started usually finds its peers quickly, so show the remedy only if the wait
+                // times out.
                 let what = why.split_once(": start the others").map_or(&*why, |(what, _)| what);
                 output::to_stderr(&format!("waiting: {what}\n"));
                 shown = why;
@@ -60,17 +62,17 @@ impl Awaited {
         }
     }
 
-    /// What is still missing; `None`: nothing.
+    /// Returns why the condition is not met yet, or `None` if it is met.
     ///
     /// # Errors
-    /// There is no such node.
+    /// Returns an error if the selected node is not a member.
     fn missing(&self, status: &v1::ClusterStatusResponse) -> Result<Option<String>, Failure> {
         let is_awaited = |member: &&v1::Member| self.node.as_ref().is_none_or(|node| *node == member.name);
         let awaited: Vec<&v1::Member> = status.members.iter().filter(is_awaited).collect();
         if let (Some(node), true) = (&self.node, awaited.is_empty() && !status.members.is_empty()) {
-            let why = format!("no member is called '{node}'");
+            let why = format!("there is no member named '{node}'");
             return Err(ApiError::new(ErrorCode::NotFound, why)
-                .with_remedy("maree-db-cli cluster status lists the members.")
+                .with_remedy("Run maree-db-cli cluster status to list the members.")
                 .into());
         }
         for member in awaited.into_iter().filter(|_| !self.only_healthy) {
@@ -109,7 +111,8 @@ impl Awaited {
     }
 }
 
-/// The exit code of `cluster status`, but for a healthy cluster that lacks what is waited for.
+/// Returns the exit code for a wait that timed out. It matches that of `cluster status`, except that a healthy cluster
+/// counts as degraded.
 fn exit_code(status: &v1::ClusterStatusResponse) -> Exit {
     match status.verdict.parse::<Verdict>() {
         Ok(Verdict::Healthy | Verdict::Degraded) => Exit::Degraded,
@@ -184,7 +187,7 @@ mod tests {
         });
         assert_eq!(other.missing(&down).unwrap().unwrap(), "node2 is down");
         assert!(awaited(Some("node9"), None).missing(&down).is_err());
-        // A node that starts knows no members yet.
+        // A starting node does not know any members yet.
         down.members.clear();
         assert!(awaited(Some("node9"), None).missing(&down).unwrap().is_some());
     }

@@ -1,4 +1,5 @@
-//! The command `watch`: shows changes as they happen, or runs a command for each. It goes on at other nodes, without a gap.
+//! The `watch` command, which prints changes as they happen or runs a command for each. It fails over to other nodes
+//! without missing changes.
 
 use crate::failure::{Exit, Failure};
 use crate::history::show_change;
@@ -21,40 +22,41 @@ enum Only {
     Expired,
 }
 
-/// Shows changes.
+/// Watch keys for changes.
 #[derive(Args)]
 pub struct Watch {
-    /// The keys that begin with one of these; without any, and without --key and --start: all keys.
+    /// Key prefixes to watch. All keys are watched if no prefix, --key or --start is given.
     #[arg(value_name = "PREFIX")]
     prefixes: Vec<OsString>,
-    /// This key alone; repeatable.
+    /// Watch this exact key. Can be repeated.
     #[arg(long = "key", value_name = "KEY")]
     keys: Vec<OsString>,
-    /// The keys from this one on.
+    /// Start of the key range to watch (inclusive).
     #[arg(long, value_name = "KEY")]
     start: Option<OsString>,
-    /// Up to this key, without it.
+    /// End of the key range to watch (exclusive).
     #[arg(long, value_name = "KEY", requires = "start")]
     end: Option<OsString>,
-    /// The changes after this revision, or after the event with this id; without it those from now on.
+    /// Start after this revision or event ID. By default, only new changes are shown.
     #[arg(long, value_name = "REVISION", value_parser = event_id)]
     from: Option<(u64, String)>,
-    /// The changes after this time, for example 2026-12-18T10:00Z, or 2m for two minutes ago.
+    /// Start after this time, for example 2026-12-18T10:00Z, or 2m for two minutes ago.
     #[arg(long, value_name = "TIME", value_parser = crate::time_ms, conflicts_with = "from")]
     since: Option<u64>,
-    /// Also what each key held before.
+    /// Also show the previous value of each key.
     #[arg(long)]
     previous: bool,
-    /// Without values.
+    /// Omit the values.
     #[arg(long)]
     keys_only: bool,
-    /// Only changes of this kind. Deletions include those by expiry.
+    /// Show only changes of this kind. Deletions include expired keys.
     #[arg(long, value_enum)]
     only: Option<Only>,
-    /// Ends after so many changes, with the transaction of the last one.
+    /// Exit after this many changes, plus the remaining changes of the last transaction.
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
     count: Option<u64>,
-    /// Runs for each change, with the value as its input, and MAREEDB_KEY, MAREEDB_KIND, MAREEDB_REVISION and MAREEDB_BY.
+    /// Command to run for each change. It receives the value on standard input, and MAREEDB_KEY, MAREEDB_KIND,
+    /// MAREEDB_REVISION and MAREEDB_BY in its environment.
     #[arg(last = true, value_name = "COMMAND")]
     command: Vec<OsString>,
 }
@@ -64,11 +66,11 @@ fn event_id(text: &str) -> Result<(u64, String), String> {
     let (revision, cluster) = text.split_once('@').unwrap_or((text, ""));
     match revision.parse() {
         Ok(revision @ 1..) => Ok((revision, cluster.into())),
-        _ => Err("a revision is wanted, as lists and writes tell it".into()),
+        _ => Err("expected a revision, as returned by range reads and writes".into()),
     }
 }
 
-/// `put`, `delete`, or `expire` for a deletion by expiry.
+/// Returns the kind of a change: `put`, `delete`, or `expire` for a deletion caused by expiry.
 pub fn kind_of(change: &v1::Change) -> &'static str {
     match (&change.item, change.expired) {
         (Some(_), _) => "put",
@@ -81,7 +83,7 @@ pub fn kind_of(change: &v1::Change) -> &'static str {
 fn run_for(command: &[OsString], change: &v1::Change) -> Result<(), Failure> {
     let name = command[0].to_string_lossy();
     let failed = |error: std::io::Error| Failure::Local(format!("{name}: {error}"));
-    // No variable holds a zero byte.
+    // Environment variables cannot contain NUL bytes.
     let escaped = change.key.escape_ascii().to_string();
     let key = if change.key.contains(&0) { escaped.as_bytes() } else { &change.key };
     let mut child = end_with_parent(&mut Command::new(&command[0]), Signal::SIGTERM)
@@ -94,7 +96,7 @@ fn run_for(command: &[OsString], change: &v1::Change) -> Result<(), Failure> {
         .spawn()
         .map_err(failed)?;
     if let (Some(mut input), Some(item)) = (child.stdin.take(), &change.item) {
-        // It need not read it.
+        // The command is not required to read its input.
         let _ = input.write_all(&item.value);
     }
     match exit_code(child.wait().map_err(failed)?) {
@@ -103,7 +105,7 @@ fn run_for(command: &[OsString], change: &v1::Change) -> Result<(), Failure> {
             let from = change.revision - 1;
             Err(Failure::Command(
                 code,
-                format!("error: {name} has ended with {code}\n       To go on with that revision: --from {from}\n"),
+                format!("error: {name} exited with code {code}\n       To resume at the failed revision, use --from {from}\n"),
             ))
         }
     }
@@ -150,11 +152,11 @@ impl Watch {
             };
             let was_interrupted = std::mem::replace(&mut is_interrupted, matches!(event, Event::Interrupted(_)));
             if was_interrupted && !is_interrupted {
-                output::to_stderr("note: the watch goes on; nothing was missed\n");
+                output::to_stderr("note: the watch has resumed; no changes were missed\n");
             }
             match event {
                 Event::Interrupted(why) if !was_interrupted => {
-                    output::to_stderr(&format!("note: changes may come late: {why}\n"))
+                    output::to_stderr(&format!("note: changes may be delayed: {why}\n"))
                 }
                 Event::Changes { changes, .. } => {
                     left = left.saturating_sub(changes.len() as u64);
@@ -163,7 +165,8 @@ impl Watch {
                             show_change(&change, self.keys_only, format)?;
                             continue;
                         }
-                        // On another thread, so that the node's pings are answered meanwhile.
+                        // Run the command on another thread, so that the connection keeps responding to the node's
+                        // pings.
                         let command = self.command.clone();
                         let ran = tokio::task::spawn_blocking(move || run_for(&command, &change));
                         ran.await.map_err(|error| Failure::Local(error.to_string()))??;

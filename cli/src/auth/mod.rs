@@ -1,4 +1,4 @@
-//! The commands `auth`, `user` and `role` (docs/users.md).
+//! The `auth`, `user` and `role` commands. See docs/users.md.
 
 mod screens;
 mod users;
@@ -14,19 +14,19 @@ use mareedb_api::{ApiError, ErrorCode, v1};
 use mareedb_client::{Connection, Error, Repeat};
 use std::path::PathBuf;
 
-/// Rights, as options.
+/// Options that specify a set of permissions.
 #[derive(Args)]
 pub struct Rights {
-    /// A role.
+    /// Role name.
     #[arg(long = "role", value_name = "NAME", value_delimiter = ',')]
     roles: Vec<String>,
-    /// A right that is not about keys.
+    /// Cluster privilege, which is a permission that does not apply to keys.
     #[arg(long = "power", value_name = "POWER", value_delimiter = ',', value_parser = ["monitor", "operator", "proofs", "backup", "admin"])]
     powers: Vec<String>,
-    /// Reading the keys that begin with it. '' means all; * is no wildcard.
+    /// Read access to the keys with this prefix. Use '' for all keys; * is not a wildcard.
     #[arg(long, value_name = "PREFIX")]
     read: Vec<String>,
-    /// Writing and reading the keys that begin with it.
+    /// Read and write access to the keys with this prefix.
     #[arg(long, value_name = "PREFIX")]
     write: Vec<String>,
 }
@@ -37,34 +37,34 @@ impl From<Rights> for v1::Rights {
     }
 }
 
-/// Commands about credentials as a whole.
+/// Subcommands of `auth`.
 #[derive(Subcommand)]
 pub enum Command {
-    /// Credentials count from now on. Who has none may still do everything but change users.
+    /// Enable authentication. Anonymous clients can still do everything except manage users.
     On {
-        /// Also if the cluster is closed, which this undoes.
+        /// Proceed even if authentication is required, which undoes `auth close`.
         #[arg(long)]
         reopen: bool,
     },
-    /// Who has no credentials keeps only the rights that are named here.
+    /// Require authentication. Anonymous clients keep only the permissions given here.
     Close(Rights),
-    /// Credentials count no more. Users and roles stay.
+    /// Disable authentication. Users and roles are kept.
     Off,
-    /// The mode, what each member follows, and who still comes without credentials.
+    /// Show the authentication mode, the policy in effect on each member, and recent anonymous clients.
     Show,
-    /// Who you are taken for, and your rights.
+    /// Show your identity and permissions.
     Whoami,
-    /// The last changes of users, members and the licence, newest first.
+    /// Show recent changes to users, members and the licence, newest first.
     Log {
-        /// At most so many.
+        /// Maximum number of events to show.
         #[arg(long, default_value_t = 100)]
         limit: u64,
     },
-    /// Prints users, roles and the mode as JSON, with the hashes of passwords and tokens.
+    /// Print the users, roles and authentication mode as JSON, including password and token hashes.
     Export,
-    /// Replaces users, roles and the mode by those of an export.
+    /// Replace the users, roles and authentication mode with those from `auth export`.
     Import {
-        /// The file; - is standard input.
+        /// File to import, or - for standard input.
         file: PathBuf,
     },
 }
@@ -80,14 +80,14 @@ async fn policy(connection: &Connection, secrets: bool) -> Result<v1::Policy, Fa
     Ok(get(connection, secrets).await?.policy.unwrap_or_default())
 }
 
-/// Who the node takes this client for.
+/// Returns the identity under which the node has authenticated this client.
 pub async fn caller(connection: &Connection) -> Result<v1::Caller, Failure> {
     let asked = connection
         .call(Repeat::Read, async |channel, _| Connection::auth(channel).who_am_i(v1::WhoAmIRequest {}).await);
     Ok(asked.await?.into_inner())
 }
 
-/// Makes a change, and says `done`, or prints the new token.
+/// Applies a policy change, then prints `message` and the new token, if there is one.
 pub async fn change(
     connection: &Connection,
     change: v1::AuthChange,
@@ -99,18 +99,18 @@ pub async fn change(
     });
     let changed = match asked.await {
         Err(Error::OutcomeUnknown { error, .. }) => {
-            return Err(error.with_remedy("maree-db-cli auth log shows whether it was made.").into());
+            return Err(error.with_remedy("Run maree-db-cli auth log to see whether the change was applied.").into());
         }
         answer => answer?.into_inner(),
     };
     if !changed.behind.is_empty() {
         output::to_stderr(&format!(
-            "note: not in force on {} until that hears of it. Stop a node that is cut off.\n",
+            "note: the change is not in effect on {} until it is replicated there. Stop any node that is cut off from the cluster.\n",
             changed.behind.join(", ")
         ));
     }
     if changed.is_local {
-        output::to_stderr("note: in BFT mode each node has its own users. This holds on the node that was asked.\n");
+        output::to_stderr("note: in BFT mode each node has its own users. This change applies only to the node that received it.\n");
     }
     match format {
         Format::Json => output::json(&changed),
@@ -134,30 +134,30 @@ impl Command {
         let mut wanted = v1::AuthChange::default();
         let done = match self {
             Command::On { reopen } => {
-                // A script that runs again is not to open the cluster.
+                // Rerunning a setup script must not reopen the cluster to anonymous clients.
                 if !reopen && policy(connection, false).await?.mode == AuthMode::Closed.as_str() {
                     let error = ApiError::new(
                         ErrorCode::PreconditionFailed,
-                        "the cluster is closed, and this would open it to all",
+                        "the cluster requires authentication, and this command would reopen it to anonymous clients",
                     );
-                    return Err(error.with_remedy("If that is wanted: maree-db-cli auth on --reopen").into());
+                    return Err(error.with_remedy("If you intend to reopen it, run: maree-db-cli auth on --reopen").into());
                 }
                 wanted.turn_on = Some(true);
-                "Users are on. Who brings no credentials may still read and write all keys.\nNext: maree-db-cli auth show, then maree-db-cli auth close".into()
+                "Authentication is enabled. Anonymous clients can still read and write all keys.\nNext: maree-db-cli auth show, then maree-db-cli auth close".into()
             }
             Command::Close(rights) => {
                 let kept = screens::rights(Some(wanted.close.insert(rights.into())));
-                format!("The cluster is closed. Who brings no credentials keeps: {kept}")
+                format!("Authentication is now required. Anonymous clients keep: {kept}")
             }
             Command::Off => {
                 wanted.turn_on = Some(false);
-                "Users are off. Whoever reaches a port may read and write all keys.".into()
+                "Authentication is disabled. Anyone who can reach a port can read and write all keys.".into()
             }
             Command::Import { file } => {
                 let bytes = content(&file)?;
                 let read = serde_json::from_slice(bytes.strip_prefix("\u{feff}".as_bytes()).unwrap_or(&bytes));
                 let no_export = |error| {
-                    Failure::Local(format!("{} is not as maree-db-cli auth export writes it: {error}", file.display()))
+                    Failure::Local(format!("{} is not valid output of maree-db-cli auth export: {error}", file.display()))
                 };
                 let policy: &v1::Policy = wanted.import.insert(read.map_err(no_export)?);
                 format!(

@@ -1,4 +1,4 @@
-//! What `auth`, `user` and `role` show to people.
+//! Human-readable output of the `auth`, `user` and `role` commands.
 
 use crate::output::readable;
 use crate::table::{ago, aligned, thousands};
@@ -25,12 +25,12 @@ pub(super) fn rights(rights: Option<&v1::Rights>) -> String {
     let named =
         roles.iter().map(|role| format!("role {role}")).chain(powers.iter().map(|power| format!("power {power}")));
     let all: Vec<String> = named.chain(read.iter().map(keys("read"))).chain(write.iter().map(keys("write"))).collect();
-    if all.is_empty() { "no rights".into() } else { all.join(", ") }
+    if all.is_empty() { "no permissions".into() } else { all.join(", ") }
 }
 
 pub(super) fn users(users: &[v1::User]) -> String {
     if users.is_empty() {
-        return "There are no users. The first one: maree-db-cli user add NAME --power admin\n".into();
+        return "There are no users. To add the first one: maree-db-cli user add NAME --power admin\n".into();
     }
     let token = |token: &v1::Token| match token.expires_unix_ms {
         0 => token.id.clone(),
@@ -41,19 +41,19 @@ pub(super) fn users(users: &[v1::User]) -> String {
         let tokens: Vec<String> = user.tokens.iter().map(token).collect();
         [user.name.clone(), password.into(), or_dash(&tokens.join(", ")), rights(user.rights.as_ref())]
     };
-    table(["USER", "PASSWORD", "TOKENS", "RIGHTS"], users.iter().map(row))
+    table(["USER", "PASSWORD", "TOKENS", "PERMISSIONS"], users.iter().map(row))
 }
 
 pub(super) fn roles(policy: &v1::Policy) -> String {
     if policy.roles.is_empty() {
-        return "There are no roles. For example: maree-db-cli role add shop --write shop/\n".into();
+        return "There are no roles. To add one, for example: maree-db-cli role add shop --write shop/\n".into();
     }
     let row = |role: &v1::Role| {
         let has_it = |user: &&v1::User| user.rights.as_ref().is_some_and(|it| it.roles.contains(&role.name));
         let users: Vec<&str> = policy.users.iter().filter(has_it).map(|user| &*user.name).collect();
         [role.name.clone(), rights(role.rights.as_ref()), or_dash(&users.join(", "))]
     };
-    table(["ROLE", "RIGHTS", "USERS"], policy.roles.iter().map(row))
+    table(["ROLE", "PERMISSIONS", "USERS"], policy.roles.iter().map(row))
 }
 
 pub(super) fn status(status: &v1::AuthStatus) -> String {
@@ -61,7 +61,7 @@ pub(super) fn status(status: &v1::AuthStatus) -> String {
     let mode = policy.mode.parse().unwrap_or(AuthMode::Closed);
     let anonymous = match mode {
         AuthMode::Closed => rights(policy.anonymous.as_ref()),
-        AuthMode::Off | AuthMode::On => "all keys, and all powers but admin".into(),
+        AuthMode::Off | AuthMode::On => "all keys, and all privileges except admin".into(),
     };
     let mut out = format!(
         "Mode: {}\nUsers: {}, roles: {}\nWithout credentials: {anonymous}\n",
@@ -70,10 +70,10 @@ pub(super) fn status(status: &v1::AuthStatus) -> String {
         policy.roles.len()
     );
     for fingerprint in &policy.refused_certificates {
-        out += &format!("Refused certificate: {fingerprint}\n");
+        out += &format!("Revoked certificate: {fingerprint}\n");
     }
     let member = |it: &v1::MemberAuth| {
-        let number = if it.tls_mode.is_empty() { "no answer".into() } else { it.number.to_string() };
+        let number = if it.tls_mode.is_empty() { "no response".into() } else { it.number.to_string() };
         [it.node.clone(), or_dash(&it.tls_mode), or_dash(&it.mode), number]
     };
     out += &format!("\n{}", table(["NODE", "TLS", "MODE", "CHANGES"], status.members.iter().map(member)));
@@ -83,9 +83,9 @@ pub(super) fn status(status: &v1::AuthStatus) -> String {
     };
     match &status.anonymous_callers[..] {
         _ if mode != AuthMode::On => out,
-        [] => out + "\nNobody came without credentials in the last hour. Next: maree-db-cli auth close\n",
+        [] => out + "\nNo anonymous clients in the last hour. Next: maree-db-cli auth close\n",
         callers => {
-            out + "\nWho came without credentials in the last hour:\n"
+            out + "\nAnonymous clients in the last hour:\n"
                 + &table(["ADDRESS", "NODE", "CALL", "COUNT", "LAST"], callers.iter().map(caller))
         }
     }
@@ -93,9 +93,9 @@ pub(super) fn status(status: &v1::AuthStatus) -> String {
 
 pub(super) fn caller(caller: &v1::Caller) -> String {
     let (user, by) = (if caller.user.is_empty() { "none" } else { &caller.user }, &caller.by);
-    let note = if caller.mode == AuthMode::Off.as_str() { "; credentials count only for the power admin" } else { "" };
+    let note = if caller.mode == AuthMode::Off.as_str() { "; credentials apply only to the admin privilege" } else { "" };
     format!(
-        "User: {user}\nBy: {by}\nRights: {}\nMode: {}{note}\n",
+        "User: {user}\nAuthenticated by: {by}\nPermissions: {}\nMode: {}{note}\n",
         rights(caller.rights.as_ref()),
         or_dash(&caller.mode)
     )
@@ -103,5 +103,5 @@ pub(super) fn caller(caller: &v1::Caller) -> String {
 
 pub(super) fn acts(acts: &v1::Acts) -> String {
     let row = |act: &v1::Act| [time::show(act.at_unix_ms), or_dash(&act.by), readable(act.what.as_bytes())];
-    table(["TIME", "WHO", "WHAT"], acts.acts.iter().map(row))
+    table(["TIME", "CALLER", "EVENT"], acts.acts.iter().map(row))
 }

@@ -1,4 +1,4 @@
-//! The commands `user` and `role`.
+//! The `user` and `role` commands.
 
 use super::{Rights, change, policy, screens, show};
 use crate::failure::{Exit, Failure};
@@ -8,85 +8,85 @@ use clap::{Args, Subcommand};
 use mareedb_api::v1;
 use mareedb_client::Connection;
 
-/// A user or a role, with rights.
+/// The name of a user or role, with a set of permissions.
 #[derive(Args)]
 pub struct Named {
-    /// 1 to 64 letters, digits, and - _ . @
+    /// Name of the user or role: 1 to 64 letters, digits and - _ . @
     name: String,
     #[command(flatten)]
     rights: Rights,
 }
 
-/// Commands about users.
+/// Subcommands of `user`.
 #[derive(Subcommand)]
 pub enum UserCommand {
-    /// Adds a user. The password is asked for, or read from standard input.
+    /// Add a user. Prompts for the password, or reads it from standard input.
     Add {
         #[command(flatten)]
         user: Named,
-        /// For one who comes with a token or a certificate.
+        /// Set no password, for a user who authenticates with a token or a certificate.
         #[arg(long)]
         no_password: bool,
     },
-    /// Lists the users, with their rights and tokens.
+    /// List the users with their permissions and tokens.
     List,
-    /// Sets a user's password. It is asked for, or read from standard input.
+    /// Set a user's password. Prompts for the password, or reads it from standard input.
     Password {
-        /// The user.
+        /// User name.
         name: String,
-        /// Removes it.
+        /// Remove the password.
         #[arg(long)]
         no_password: bool,
     },
-    /// Adds rights to a user.
+    /// Grant permissions to a user.
     Grant(Named),
-    /// Takes rights from a user.
+    /// Revoke permissions from a user.
     Revoke(Named),
-    /// Removes a user. Its tokens and certificates count no more.
+    /// Remove a user. The user's tokens and certificates stop working.
     Remove {
-        /// The user.
+        /// User name.
         name: String,
     },
-    /// Makes a token of a user, and prints it this once.
+    /// Create a token for a user. The token is printed only once.
     Token {
-        /// The user.
+        /// User name.
         name: String,
-        /// It ends after so long, for example 90d; never without it.
+        /// Lifetime of the token, for example 90d. By default, it never expires.
         #[arg(long, value_parser = crate::ttl_ms)]
         ttl: Option<u64>,
     },
-    /// Removes a token.
+    /// Remove a token.
     RemoveToken {
-        /// Its id, as `user list` shows it.
+        /// Token ID, as shown by `user list`.
         id: String,
     },
 }
 
-/// Commands about roles.
+/// Subcommands of `role`.
 #[derive(Subcommand)]
 pub enum RoleCommand {
-    /// Adds a role.
+    /// Add a role.
     Add(Named),
-    /// Lists the roles, with their rights and users.
+    /// List the roles with their permissions and users.
     List,
-    /// Adds rights to a role.
+    /// Grant permissions to a role.
     Grant(Named),
-    /// Takes rights from a role.
+    /// Revoke permissions from a role.
     Revoke(Named),
-    /// Removes a role that nobody has.
+    /// Remove a role that is not in use.
     Remove {
-        /// The role.
+        /// Role name.
         name: String,
     },
 }
 
 impl Named {
-    /// The change that adds its rights, and what to say then.
+    /// Returns the change that grants these permissions, and the message to print on success.
     fn granted(self, verb: &str) -> (v1::RoleChange, String) {
         let rights = v1::Rights::from(self.rights);
         for prefix in rights.read.iter().chain(&rights.write).filter(|prefix| prefix.contains('*')) {
             output::to_stderr(&format!(
-                "note: the * of '{prefix}' is a character like any other. A prefix has all keys that begin with it.\n"
+                "note: the * in '{prefix}' is not a wildcard. A prefix already matches all keys that start with it.\n"
             ));
         }
         let done = format!("{verb} {}: {}", self.name, screens::rights(Some(&rights)));
@@ -99,11 +99,11 @@ impl Named {
         (v1::RoleChange { name: self.name, grant: None, revoke: Some(rights) }, done)
     }
 
-    /// Refuses a change that changes nothing.
+    /// Returns a usage error if no permission was specified.
     fn with_rights(self) -> Result<Named, Failure> {
         let Rights { roles, powers, read, write } = &self.rights;
         match [roles, powers, read, write].iter().all(|list| list.is_empty()) {
-            true => Err(Failure::Usage("no right is named: give --read, --write, --power or --role".into())),
+            true => Err(Failure::Usage("no permission specified: use --read, --write, --power or --role".into())),
             false => Ok(self),
         }
     }
@@ -139,7 +139,7 @@ impl UserCommand {
                 (done, wanted.remove_user) = (format!("removed the user {name}"), Some(name))
             }
             UserCommand::Token { name, ttl } => {
-                done = format!("A token of {name}. It is shown this once.");
+                done = format!("Created a token for {name}. It is shown only once.");
                 wanted.add_token = Some(v1::TokenChange { user: name, ttl_ms: ttl.unwrap_or(0) });
             }
             UserCommand::RemoveToken { id } => (done, wanted.remove_token) = ("removed the token".into(), Some(id)),

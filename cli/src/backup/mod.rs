@@ -1,4 +1,4 @@
-//! The command `backup`, and what it shares with `restore`.
+//! The `backup` command, and the helpers that it shares with `restore`.
 
 mod restore;
 
@@ -22,21 +22,21 @@ use std::fs::File;
 use std::io::{ErrorKind, IsTerminal};
 use std::path::{Path, PathBuf};
 
-/// The fewest bytes of a key.
+/// Minimum length of an encryption secret.
 const KEY_BYTES_MIN: usize = 12;
-/// What the names of backups in a directory begin and end with.
+/// Prefix and suffix of the file names generated for backups in a directory.
 const NAME: (&str, &str) = ("mareedb-", ".backup");
 
-/// The option of all commands that write or read a backup.
+/// Encryption option of all commands that write or read a backup.
 #[derive(Args)]
 struct KeyOption {
-    /// A file with the secret that encrypts the backup: a passphrase, or random text.
+    /// File containing the backup's encryption secret: a passphrase or random text.
     #[arg(long, value_name = "FILE", env = "MAREEDB_BACKUP_KEY_FILE")]
     key_file: Option<PathBuf>,
 }
 
 impl KeyOption {
-    /// The secret, without what editors add.
+    /// Reads the secret, stripping the byte-order mark and surrounding whitespace that editors may add.
     fn secret(&self) -> Result<Option<Vec<u8>>, Failure> {
         let Some(path) = &self.key_file else {
             return Ok(None);
@@ -45,7 +45,7 @@ impl KeyOption {
         let secret = bytes.strip_prefix("\u{feff}".as_bytes()).unwrap_or(&bytes).trim_ascii();
         if secret.len() < KEY_BYTES_MIN {
             return Err(Failure::Usage(format!(
-                "{}: the key has {} bytes, at least {KEY_BYTES_MIN}\n       Make one: head -c 32 /dev/urandom | base64 > FILE",
+                "{}: the key has {} bytes, but at least {KEY_BYTES_MIN} are required\n       To generate one: head -c 32 /dev/urandom | base64 > FILE",
                 path.display(),
                 secret.len()
             )));
@@ -54,14 +54,14 @@ impl KeyOption {
     }
 }
 
-/// Takes a backup.
+/// Take a backup.
 #[derive(Args)]
 #[command(args_conflicts_with_subcommands = true, subcommand_negates_reqs = true)]
 pub struct Backup {
-    /// The file, or a pipe; - is standard output. In a directory it gets a name with the time.
+    /// Output file, pipe or directory, or - for standard output. In a directory, the backup gets a timestamped name.
     #[arg(required = true)]
     file: Option<PathBuf>,
-    /// In a directory: removes all but the newest so many backups of this cluster, once this one is whole.
+    /// After a successful backup to a directory, delete all but the newest N backups of this cluster.
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..))]
     keep: Option<u16>,
     #[command(flatten)]
@@ -72,15 +72,15 @@ pub struct Backup {
 
 #[derive(Subcommand)]
 enum Command {
-    /// Reads all of a backup, and says whether it is whole. It needs no cluster.
+    /// Read an entire backup and check its integrity. No cluster is needed.
     Verify(Existing),
-    /// Prints the users of a backup, as `auth import` reads them.
+    /// Print the users in a backup, in the format that `auth import` reads.
     Users(Existing),
-    /// Prints the keys of a backup as JSON lines, which `import` reads.
+    /// Print the keys in a backup as JSON lines, in the format that `import` reads.
     Cat {
         #[command(flatten)]
         backup: Existing,
-        /// Only the keys that begin with it.
+        /// Print only the keys with this prefix.
         #[arg(long, default_value = "")]
         prefix: OsString,
     },
@@ -88,7 +88,7 @@ enum Command {
 
 #[derive(Args)]
 struct Existing {
-    /// The backup; - is standard input.
+    /// Backup file, or - for standard input.
     file: PathBuf,
     #[command(flatten)]
     key: KeyOption,
@@ -97,13 +97,13 @@ struct Existing {
 fn file_failure(path: &Path, error: &FileError) -> Failure {
     let way_out = match error {
         FileError::Io(_) => "Check the path and its permissions.",
-        FileError::Foreign(_) => "Give a file that maree-db-cli backup has written.",
-        FileError::Newer(_) => "Use the maree-db-cli of the release that has written it, or a later one.",
+        FileError::Foreign(_) => "Specify a file written by maree-db-cli backup.",
+        FileError::Newer(_) => "Use maree-db-cli from the release that wrote the backup, or from a later one.",
         FileError::CutShort(_) | FileError::Damaged(..) => {
-            "Copy it again from where it came, or use an earlier backup."
+            "Copy the file again from its source, or use an earlier backup."
         }
-        FileError::NeedsKey | FileError::WrongKey => "Give the file with its key: --key-file FILE.",
-        FileError::NotEncrypted => "Leave --key-file and MAREEDB_BACKUP_KEY_FILE out, if you trust the file.",
+        FileError::NeedsKey | FileError::WrongKey => "Specify the backup's encryption key with --key-file FILE.",
+        FileError::NotEncrypted => "If you trust the file, omit --key-file and unset MAREEDB_BACKUP_KEY_FILE.",
     };
     Failure::Local(format!("{}: {error}\n       {way_out}", path.display()))
 }
@@ -112,7 +112,7 @@ fn megabytes(bytes: u64) -> String {
     format!("{:.1} MB", bytes as f64 / 1e6)
 }
 
-/// Shows how far some work is.
+/// Returns a callback that displays the progress of a backup, verification or restore.
 fn progress(doing: &'static str) -> impl FnMut(&v1::BackupMoment, Counts) {
     let mut line = Progress::new();
     move |moment, counts| {
@@ -143,12 +143,12 @@ fn json_of(path: &Path, Summary { moment, counts, resumed_at }: &Summary) -> ser
 
 fn text_of(done: &str, path: &Path, Summary { moment, counts, resumed_at }: &Summary) -> String {
     let resumed = if *resumed_at > 0 {
-        format!("\n{resumed_at} records were there from an earlier run, which it has continued")
+        format!("\nresumed after {resumed_at} records from an earlier run")
     } else {
         String::new()
     };
     format!(
-        "{done}: {}, {} keys, {} leases, {}\nof {}, revision {}, taken from {} of the cluster {}{resumed}",
+        "{done}: {}, {} keys, {} leases, {}\nas of {}, revision {}, taken from {} in cluster {}{resumed}",
         path.display(),
         counts.keys,
         counts.leases,
@@ -167,7 +167,8 @@ fn show(done: &str, path: &Path, summary: &Summary, format: Format) -> Result<Ex
     }
 }
 
-/// The backups in a directory that this command has named, oldest first; with `part` those that are not whole.
+/// Lists the backups in `dir` that have generated names, oldest first. Pass `.part` as `suffix` to list the incomplete
+/// ones instead.
 fn backups_in(dir: &Path, part: &str) -> Vec<PathBuf> {
     let is_own = |path: &PathBuf| {
         let name = path.file_name().unwrap_or_default().to_string_lossy();
@@ -188,7 +189,8 @@ fn name_at(dir: &Path, unix_ms: u64) -> PathBuf {
     dir.join(format!("{}{}{}", NAME.0, time::show(unix_ms).replace(['-', ':'], ""), NAME.1))
 }
 
-/// A new name in a directory. What a run before has left goes on under it, and does not pile up.
+/// Generates a new backup name in `dir`. Partial files of earlier runs are renamed to match, so that the backup resumes
+/// and they do not accumulate.
 fn name_in(dir: &Path) -> PathBuf {
     let path = name_at(dir, crate::now_ms());
     for part in backups_in(dir, ".part") {
@@ -199,7 +201,8 @@ fn name_in(dir: &Path) -> PathBuf {
     path
 }
 
-/// A client of all members that serve it.
+/// Returns a client that can fail over to all members, unless the connection's permissions are valid only on the local
+/// node.
 async fn with_members(connection: Connection) -> Result<Client, Failure> {
     let client = Client::from(connection);
     if crate::connect::has_own_rights(client.connection()).await? {
@@ -215,7 +218,7 @@ async fn take(client: &Client, path: &Path, secret: Option<&[u8]>) -> Result<Sum
             if let Some(kept) = kept.filter(|kept| kept.exists()) {
                 let kept = kept.display();
                 output::to_stderr(&format!(
-                    "note: the backup that was there is not known to be of this cluster, and is kept as {kept}\n"
+                    "note: the existing backup may belong to another cluster, so it was kept as {kept}\n"
                 ));
             }
             if !summary.moment.policy.is_empty()
@@ -223,22 +226,22 @@ async fn take(client: &Client, path: &Path, secret: Option<&[u8]>) -> Result<Sum
                     .await
                     .is_ok_and(|it| it.by == "nothing" && it.mode != "closed")
             {
-                output::to_stderr("note: a backup that is taken without credentials lacks the users' passwords\n");
+                output::to_stderr("note: a backup taken without credentials does not include user passwords\n");
             }
             Ok(summary)
         }
         Err(BackupError::File(FileError::Io(error))) if error.kind() == ErrorKind::AlreadyExists => {
             let _ = std::fs::remove_file(&part);
-            Err(Failure::Usage(format!("{}: {error}\n       Move it away, or choose another name.", path.display())))
+            Err(Failure::Usage(format!("{}: {error}\n       Move the existing file, or choose another name.", path.display())))
         }
         Err(BackupError::File(FileError::Io(error)))
             if matches!(error.kind(), ErrorKind::StorageFull | ErrorKind::QuotaExceeded | ErrorKind::FileTooLarge) =>
         {
-            // The node on this disk may need the room.
+            // Remove the partial file, because a node on the same disk may need the space.
             let written = std::fs::metadata(&part).map_or(0, |it| it.len());
             let _ = std::fs::remove_file(&part);
             Err(Failure::Local(format!(
-                "{}: {error} after {}; there is no new backup, and the part is removed\n       Make room, or write it to another disk.",
+                "{}: {error} after {}; no backup was created, and the partial file was removed\n       Free up space, or write to another disk.",
                 path.display(),
                 megabytes(written)
             )))
@@ -249,7 +252,7 @@ async fn take(client: &Client, path: &Path, secret: Option<&[u8]>) -> Result<Sum
                 let _ = std::fs::remove_file(&part);
             } else {
                 output::to_stderr(&format!(
-                    "note: the backup is not whole. Within ten minutes the same command goes on with {}.\n",
+                    "note: the backup is incomplete. Run the same command within ten minutes to resume from {}.\n",
                     part.display()
                 ));
             }
@@ -258,7 +261,8 @@ async fn take(client: &Client, path: &Path, secret: Option<&[u8]>) -> Result<Sum
     }
 }
 
-/// Takes a backup into a temporary file, since it may have to begin anew, and copies that to a stream.
+/// Writes a backup to a stream. The backup is staged in a temporary file, because it may have to restart from the
+/// beginning.
 async fn take_into(client: &Client, mut stream: File, name: &Path, secret: Option<&[u8]>) -> Result<Summary, Failure> {
     let (summary, mut file) = until_signal(async {
         let dir = tempfile::tempdir().map_err(|error| local(&std::env::temp_dir(), error))?;
@@ -269,12 +273,12 @@ async fn take_into(client: &Client, mut stream: File, name: &Path, secret: Optio
     .await?;
     let copy = tokio::task::spawn_blocking(move || std::io::copy(&mut file, &mut stream));
     let copied = until_signal(async { copy.await.map_err(|error| local(name, error)) }).await?;
-    copied.map_err(|error| local(name, format!("{error}; the backup is not whole")))?;
+    copied.map_err(|error| local(name, format!("{error}; the backup is incomplete")))?;
     Ok(summary)
 }
 
 impl Existing {
-    /// Opens the backup and reads all of it.
+    /// Opens the backup and verifies its entire contents.
     fn verify(&self, progress: impl FnMut(&v1::BackupMoment, Counts)) -> Result<(Input, Summary), Failure> {
         let (secret, input) = (self.key.secret()?, Input::open(&self.file)?);
         match backup::verify(&input.path(), secret.as_deref(), progress) {
@@ -285,13 +289,13 @@ impl Existing {
 }
 
 fn cat(existing: &Existing, prefix: &[u8]) -> Result<Exit, Failure> {
-    // First, so that no import gets half of a damaged one.
+    // Verify the backup first, so that an import never receives part of a corrupt one.
     let secret = existing.key.secret()?;
     let input = Input::open(&existing.file)?;
     let failed = |error: FileError| file_failure(&input.name, &error);
     backup::verify(&input.path(), secret.as_deref(), |_, _| {}).map_err(failed)?;
     let mut reader = backup::open(&input.path(), secret.as_deref()).map_err(failed)?;
-    // Leases come before their keys, which are to end in an import, too.
+    // Leases precede their keys in a backup. Record their expiry times, so that the keys still expire after an import.
     let mut lease_ends = HashMap::new();
     while let Some(page) = reader.page().map_err(failed)? {
         let mut lines = Vec::new();
@@ -303,7 +307,7 @@ fn cat(existing: &Existing, prefix: &[u8]) -> Result<Exit, Failure> {
                 Some(Record::Item(mut item)) if item.key.starts_with(prefix) => {
                     item.expires_unix_ms = match lease_ends.get(&item.lease) {
                         Some(end) => *end,
-                        // A TTL stands still while the cluster has no leader.
+                        // TTLs are paused while the cluster has no leader.
                         None if record.left_ms > 0 => {
                             item.expires_unix_ms.max(reader.moment.taken_unix_ms + record.left_ms)
                         }
@@ -324,27 +328,27 @@ impl Backup {
         let given = match (self.command, self.file) {
             (Some(Command::Verify(existing)), _) => {
                 let (input, summary) = existing.verify(progress("verifying"))?;
-                return show("whole", &input.name, &summary, format);
+                return show("verified", &input.name, &summary, format);
             }
             (Some(Command::Users(existing)), _) => {
                 let (input, summary) = existing.verify(|_, _| {})?;
                 let policy =
                     <v1::Policy as prost::Message>::decode(summary.moment.policy).ok().filter(|it| it.number > 0);
                 return output::json(
-                    &policy.ok_or_else(|| Failure::Local(format!("{} has no users", input.name.display())))?,
+                    &policy.ok_or_else(|| Failure::Local(format!("{} contains no users", input.name.display())))?,
                 );
             }
             (Some(Command::Cat { backup, prefix }), _) => return cat(&backup, &bytes_of(&prefix)),
             (None, file) => file.unwrap_or_default(),
         };
         if !given.is_dir() && (self.keep.is_some() || given.as_os_str().to_string_lossy().ends_with('/')) {
-            return Err(Failure::Usage(format!("{} is no directory: make it first", given.display())));
+            return Err(Failure::Usage(format!("{} is not a directory: create it first", given.display())));
         }
         let secret = self.key.secret()?;
         let file = match (!given.is_dir()).then(|| Destination::of(&given)).transpose()? {
             None => None,
             Some(Destination::Stream(stream)) if stream.is_terminal() => {
-                return Err(Failure::Usage("a backup is not written to a terminal: name a file, or use a pipe".into()));
+                return Err(Failure::Usage("cannot write a backup to a terminal: specify a file or use a pipe".into()));
             }
             Some(Destination::Stream(stream)) => {
                 let summary = take_into(&with_members(connect()?).await?, stream, &given, secret.as_deref()).await?;
@@ -357,7 +361,7 @@ impl Backup {
             && matches!(backup::open(&given, None), Err(FileError::Foreign(_)))
         {
             return Err(Failure::Usage(format!(
-                "{} is there, and is no backup: remove it, or choose another name",
+                "{} exists and is not a backup: remove it, or choose another name",
                 given.display()
             )));
         }
@@ -365,13 +369,15 @@ impl Backup {
         let mut path = file.unwrap_or_else(|| name_in(&given));
         let summary = take(&client, &path, secret.as_deref()).await?;
         if given.is_dir() && summary.resumed_at > 0 {
-            // It lacks the writes since its moment, so a later time would mislead.
+            // A resumed backup contains no writes made after its snapshot time, so a later timestamp in its name would
+            // be misleading.
             let earlier = name_at(&given, summary.moment.taken_unix_ms);
             std::fs::rename(&path, &earlier).map_err(|error| local(&path, error))?;
             path = earlier;
         }
         if let Some(keep) = self.keep {
-            // The new one stays, also if the clock was set back. So do those of other clusters: this one may be empty by accident.
+            // Always keep the new backup, even if the clock was set back. Keep the backups of other clusters too,
+            // because this cluster may be empty by accident.
             let is_own = |other: &PathBuf| {
                 backup::open(other, secret.as_deref()).is_ok_and(|it| it.moment.cluster_id == summary.moment.cluster_id)
             };

@@ -1,4 +1,4 @@
-//! The command `restore`.
+//! The `restore` command.
 
 use super::{KeyOption, file_failure, json_of, progress, text_of, with_members};
 use crate::failure::{Exit, Failure};
@@ -10,16 +10,16 @@ use mareedb_client::backup::{self, BackupError, Users};
 use mareedb_client::{Client, Connection};
 use std::path::PathBuf;
 
-/// Restores a backup.
+/// Restore a backup.
 #[derive(Args)]
 pub struct Restore {
-    /// The backup; - is standard input. A restore of it that was broken off goes on.
+    /// Backup file, or - for standard input. An interrupted restore of the same backup is resumed.
     #[arg(required_unless_present = "abandon")]
     file: Option<PathBuf>,
-    /// Ends a restore that is under way. The cluster serves again, with a part of the keys, which a new restore replaces.
+    /// Abandon the restore in progress. The cluster resumes serving with partial data, which a new restore can replace.
     #[arg(long, conflicts_with = "file")]
     abandon: bool,
-    /// Leaves out the users of the backup. In a cluster without users of its own, its keys are then open to all.
+    /// Skip the users in the backup. If the cluster has no users of its own, anyone can then access the restored keys.
     #[arg(long, conflicts_with = "abandon")]
     without_users: bool,
     #[command(flatten)]
@@ -29,31 +29,30 @@ pub struct Restore {
 async fn abandon(client: &Client, format: Format) -> Result<Exit, Failure> {
     let records = client.abandon_restore().await?;
     let keys = match records {
-        // Who may restore need not be allowed to read.
+        // Permission to restore does not imply permission to read.
         Some(_) => client.count(mareedb_client::prefix("")).await.ok(),
         None => None,
     };
     match (format, records) {
         (Format::Json, _) => output::json(&serde_json::json!({ "abandoned": records.is_some(), "keys": keys })),
-        (Format::Table, None) => output::line("no restore is under way"),
+        (Format::Table, None) => output::line("no restore is in progress"),
         (Format::Table, Some(records)) => {
             let part = keys.map_or(format!("{records} records"), |keys| format!("{keys} keys"));
-            output::to_stderr("note: until a client writes to this cluster, a new restore can replace this part\n");
-            output::line(&format!("abandoned: the cluster serves again, with only {part} of the backup"))
+            output::to_stderr("note: a new restore can replace the partial data until a client writes to this cluster\n");
+            output::line(&format!("abandoned: the cluster is serving again, with only {part} from the backup"))
         }
     }
 }
 
-/// The failure of the check before a restore. It lists all settings that the backup needs, so that one restart is enough.
+/// Converts an error from the pre-restore check. The remedy lists all settings that the backup requires, so that one
+/// restart is enough.
 fn check_failure(error: mareedb_client::Error, backup: &backup::Inspected) -> Failure {
     use ErrorCode::{KeyTooLarge, QuotaExceeded, ValueTooLarge};
     match error.into() {
         Failure::Api(error) if matches!(error.code, KeyTooLarge | ValueTooLarge | QuotaExceeded) => {
             let settings = backup.required_settings().map(|(name, value)| format!("{name} = {value}")).join(", ");
             Failure::Api(error.with_remedy(format!(
-                "Nothing was restored. This backup needs at least {settings} (or no quota). Raise the lower ones on all nodes; \
-                 maree-db-server --check names any setting that has to grow with them. Restart the nodes, and restore again. \
-                 You can lower the settings afterwards."
+                "Nothing was restored. This backup needs at least {settings} (or no quota). Raise any lower settings on all nodes; maree-db-server --check reports other settings that must be raised with them. Restart the nodes, and restore again. You can lower the settings afterwards."
             )))
         }
         other => other,
@@ -66,7 +65,8 @@ impl Restore {
             return abandon(&Client::from(connection), format).await;
         };
         let (secret, input) = (self.key.secret()?, Input::open(&file)?);
-        // All of it first: a file that is not whole, or does not fit, leaves the cluster untouched.
+        // Inspect the entire file first, so that a backup that is corrupt or exceeds a limit leaves the cluster
+        // untouched.
         let inspected = backup::inspect(&input.path(), secret.as_deref(), progress("verifying"));
         let inspected = inspected.map_err(|error| file_failure(&input.name, &error))?;
         let client = with_members(connection).await?;
@@ -82,7 +82,7 @@ impl Restore {
                     Some(ErrorCode::PreconditionFailed | ErrorCode::Unauthenticated | ErrorCode::PermissionDenied)
                 ) {
                     output::to_stderr(
-                        "note: the restore is not whole. The same command goes on where it has ended. maree-db-cli cluster status may name the cause.\n",
+                        "note: the restore is incomplete. Run the same command to resume it. maree-db-cli cluster status may show the cause.\n",
                     );
                 }
                 return Err(error.into());
@@ -91,10 +91,9 @@ impl Restore {
         let policy = <v1::Policy as prost::Message>::decode(summary.moment.policy.clone()).unwrap_or_default();
         let lacks_users = keeps_own_users || (self.without_users && !policy.users.is_empty());
         if lacks_users {
-            let why = if keeps_own_users { "this cluster has users of its own" } else { "of --without-users" };
+            let why = if keeps_own_users { "this cluster has users of its own" } else { "--without-users was specified" };
             output::to_stderr(&format!(
-                "note: the users of the backup were left out, because {why}. To put them in place of this cluster's:\n      \
-                 maree-db-cli backup users FILE | maree-db-cli auth import -\n"
+                "note: the users in the backup were not restored, because {why}. To replace this cluster's users with them:\n      maree-db-cli backup users FILE | maree-db-cli auth import -\n"
             ));
         }
         if format == Format::Json {
@@ -102,7 +101,7 @@ impl Restore {
             document["users_left_out"] = lacks_users.into();
             return output::json(&document);
         }
-        output::to_stderr("note: a backup has no history, members, settings, licence or certificates\n");
+        output::to_stderr("note: a backup does not include history, members, settings, the licence or certificates\n");
         output::line(&text_of("restored", &input.name, &summary))
     }
 }

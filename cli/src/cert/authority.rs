@@ -1,4 +1,5 @@
-//! A CA in a directory, and the certificates that it issues. Keys are P-256, which browsers take.
+//! A certificate authority (CA) stored in a directory, and the certificates that it issues. Keys use P-256, which
+//! browsers support.
 
 use super::files;
 use crate::connect::CA_FILE;
@@ -17,13 +18,13 @@ use x509_parser::parse_x509_certificate;
 
 const KEY_FILE: &str = "ca.key";
 const ORGANIZATION: &str = "Maree-DB";
-/// A certificate holds from so long before it is made: clocks differ.
+/// How far certificates are backdated to allow for clock skew.
 const BACKDATED: Duration = Duration::from_hours(1);
 const VALID_MAX: Duration = Duration::from_hours(100 * 365 * 24);
-/// By which a node's own machine reaches it.
+/// Loopback addresses, which let local clients reach a node.
 const LOOPBACK: [&str; 3] = ["localhost", "127.0.0.1", "::1"];
 
-/// Whom a certificate names.
+/// The subject of a certificate.
 pub struct Subject {
     pub identity: Identity,
     /// Host names and IP addresses.
@@ -31,10 +32,11 @@ pub struct Subject {
 }
 
 fn failed(error: impl std::fmt::Display) -> Failure {
-    Failure::Local(format!("the certificate cannot be made: {error}"))
+    Failure::Local(format!("cannot create the certificate: {error}"))
 }
 
-/// Not the library's default, P-384: with that the handshakes of a restarted gatewayd hold up writes for 100 ms.
+/// Generates a P-256 key pair. With the library's default, P-384, the handshakes of a restarted gatewayd delay writes
+/// by 100 ms.
 fn new_key() -> Result<KeyPair, Failure> {
     KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).map_err(failed)
 }
@@ -43,24 +45,25 @@ fn identity(kind: Kind, cluster: &str, name: &str) -> Result<Identity, Failure> 
     for text in [cluster, name] {
         let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.@".contains(&byte);
         if !(1..=64).contains(&text.len()) || !text.bytes().all(is_allowed) {
-            return Err(Failure::Usage(format!("'{text}' is no name: 1 to 64 letters, digits and - _ . @ are wanted")));
+            return Err(Failure::Usage(format!("'{text}' is not a valid name: use 1 to 64 letters, digits and - _ . @")));
         }
     }
     Ok(Identity { kind, cluster: cluster.into(), name: name.into() })
 }
 
 impl Subject {
-    /// Of `NAME=ADDRESS,ADDRESS`. Without addresses, its name is its host's.
+    /// Parses a node subject from `NAME=ADDRESS,ADDRESS`. If there are no addresses, the name is also used as the host
+    /// name.
     pub fn of_node(cluster: &str, text: &str) -> Result<Subject, Failure> {
         let (name, addresses) = text.split_once('=').unwrap_or((text, text));
         let identity = identity(Kind::Node, cluster, name)?;
         let mut all = Vec::new();
         for address in addresses.split(',').chain(LOOPBACK) {
-            // As in cluster.peers, it may have a port.
+            // An address may include a port, as in `cluster.peers`.
             let endpoint = crate::config::endpoint(address)?;
             let host = endpoint.rsplit_once(':').map_or("", |(host, _)| host).trim_matches(['[', ']']);
             if mareedb_tls::rustls::pki_types::ServerName::try_from(host.trim_start_matches("*.")).is_err() {
-                return Err(Failure::Usage(format!("'{address}' is neither a host's name nor an IP address")));
+                return Err(Failure::Usage(format!("'{address}' is neither a host name nor an IP address")));
             }
             if all.iter().all(|known| known != host) {
                 all.push(host.to_owned());
@@ -73,12 +76,12 @@ impl Subject {
         Ok(Subject { identity: identity(Kind::User, cluster, name)?, addresses: Vec::new() })
     }
 
-    /// That of a file's certificate.
+    /// Returns the subject of the certificate in a PEM file.
     pub fn of_file(pem_file: &PemFile, path: &Path) -> Result<Subject, Failure> {
         let unfit = |why: &dyn std::fmt::Display| Failure::Local(format!("{} {why}", path.display()));
         let identity = pem_file.certificate().map_err(|why| unfit(&why))?.identity.clone();
         Ok(Subject {
-            identity: identity.ok_or_else(|| unfit(&"names no node and no user"))?,
+            identity: identity.ok_or_else(|| unfit(&"does not identify a node or a user"))?,
             addresses: pem_file.certificates().next().map(super::show::addresses).unwrap_or_default(),
         })
     }
@@ -91,7 +94,7 @@ fn params(
     valid_for: Duration,
 ) -> Result<CertificateParams, Failure> {
     if valid_for.is_zero() || valid_for > VALID_MAX {
-        return Err(Failure::Usage("--valid-for is from 1s to 36500d".into()));
+        return Err(Failure::Usage("--valid-for must be between 1s and 36500d".into()));
     }
     let mut params = CertificateParams::new(addresses).map_err(failed)?;
     params.distinguished_name = DistinguishedName::new();
@@ -103,17 +106,17 @@ fn params(
     Ok(params)
 }
 
-/// Makes a CA. Returns the files of its certificate and its key.
+/// Creates a CA and returns the paths of its certificate and private key.
 pub fn create(dir: &Path, cluster: &str, valid_for: Duration) -> Result<[PathBuf; 2], Failure> {
     identity(Kind::Node, cluster, "ca")?;
     let paths = [CA_FILE, KEY_FILE].map(|name| dir.join(name));
     for path in &paths {
         files::refuse_existing(
             path,
-            "maree-db-cli cert issue uses that CA. For a second one, name another directory: --dir DIR.",
+            "maree-db-cli cert issue uses the existing CA. To create a second one, choose another directory with --dir DIR.",
         )?;
     }
-    // Two CAs of one cluster must not have one name.
+    // Two CAs of the same cluster must have different names.
     let name = format!("CA {:08x}", getrandom::u32().map_err(failed)?);
     let (mut params, key) = (params(Vec::new(), &name, cluster, valid_for)?, new_key()?);
     params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
@@ -125,19 +128,19 @@ pub fn create(dir: &Path, cluster: &str, valid_for: Duration) -> Result<[PathBuf
     Ok(paths)
 }
 
-/// Certificates as PEM.
+/// Encodes certificates as PEM.
 pub fn pem<'a>(all: impl IntoIterator<Item = &'a CertificateDer<'static>>) -> String {
     let config = pem::EncodeConfig::new().set_line_ending(pem::LineEnding::LF);
     all.into_iter().map(|der| pem::encode_config(&pem::Pem::new("CERTIFICATE", der.to_vec()), config)).collect()
 }
 
-/// A CA with its key.
+/// A CA and its private key.
 pub struct Authority {
     issuer: Issuer<'static, KeyPair>,
-    /// All CAs of its file: while one replaces another, nodes trust both.
+    /// All CA certificates from the CA file, as PEM. During a rotation, nodes trust both the old and the new CA.
     trusted: String,
     ends: SystemTime,
-    /// For which it was made.
+    /// Name of the cluster for which the CA was created.
     pub cluster: String,
 }
 
@@ -145,13 +148,13 @@ impl Authority {
     pub fn open(dir: &Path) -> Result<Authority, Failure> {
         let [path, key_path] = [CA_FILE, KEY_FILE].map(|name| dir.join(name));
         let key = std::fs::read(&key_path).map_err(|error| {
-            let way_out = "maree-db-cli cert init makes a CA; --dir DIR names the directory of one.";
+            let way_out = "Create a CA with maree-db-cli cert init, or select an existing one with --dir DIR.";
             Failure::Local(format!("{}: {error}\n       {way_out}", key_path.display()))
         })?;
         let unfit = |why: &dyn std::fmt::Display| Failure::Local(format!("{} {why}", key_path.display()));
         let key = PemFile::key_of(&key).map_err(|why| unfit(&why))?;
         let key = KeyPair::try_from(&key)
-            .map_err(|_| unfit(&"has no key in PKCS #8 that can sign here: openssl pkey converts one"))?;
+            .map_err(|_| unfit(&"contains no supported PKCS #8 signing key: convert the key with openssl pkey"))?;
         let all = read_pem_file(&path)?.0.authorities;
         let parsed = all.iter().filter_map(|der| Some((der, parse_x509_certificate(der).ok()?.1)));
         let mut own =
@@ -168,11 +171,12 @@ impl Authority {
         })
     }
 
-    /// The text of a new file. Its certificate ends with the CA at the latest.
+    /// Issues a certificate and returns it as PEM, followed by its key and the trusted CAs. The certificate expires no
+    /// later than the CA.
     pub fn issue(&self, subject: &Subject, valid_for: Duration) -> Result<String, Failure> {
         let identity = &subject.identity;
         if self.ends <= SystemTime::now() {
-            return Err(Failure::Local("the CA has expired: docs/tls.md says how to replace it".into()));
+            return Err(Failure::Local("the CA has expired: see docs/tls.md for how to replace it".into()));
         }
         let mut params = params(subject.addresses.clone(), &identity.name, &identity.cluster, valid_for)?;
         params.not_after = params.not_after.min(self.ends.into());

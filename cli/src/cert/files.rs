@@ -1,4 +1,4 @@
-//! Writes files whole or not at all, and never with wider permissions than they are to have.
+//! Writes files atomically, without ever exposing them with broader permissions than intended.
 
 use crate::failure::Failure;
 use std::fs::{File, Permissions};
@@ -6,7 +6,8 @@ use std::io::{self, Write};
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::Path;
 
-/// Replaces a file, or the one that a link leads to. `owner`: its user and group, if not this process's.
+/// Atomically replaces a file, following symlinks. `owner` sets the user and group, which default to those of this
+/// process.
 pub fn write(path: &Path, content: &[u8], mode: u32, owner: Option<(u32, u32)>) -> Result<(), Failure> {
     let written = || {
         let path = path.canonicalize().or_else(|_| std::path::absolute(path))?;
@@ -26,11 +27,11 @@ pub fn write(path: &Path, content: &[u8], mode: u32, owner: Option<(u32, u32)>) 
         .map_err(|error: io::Error| Failure::Local(format!("{} cannot be written: {}", path.display(), error.kind())))
 }
 
-/// Keeps a key from being overwritten.
+/// Returns an error if `path` exists, to prevent a key from being overwritten.
 pub fn refuse_existing(path: &Path, way_out: &str) -> Result<(), Failure> {
     match path.symlink_metadata() {
         Ok(_) => {
-            Err(Failure::Local(format!("{} is there already; nothing was written\n       {way_out}", path.display())))
+            Err(Failure::Local(format!("{} already exists; nothing was written\n       {way_out}", path.display())))
         }
         Err(_) => Ok(()),
     }

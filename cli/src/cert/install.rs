@@ -1,4 +1,5 @@
-//! The command `cert install`: checks a node's file as the node will, puts it in its place, and edits the configuration.
+//! The `cert install` command. It validates a certificate file in the same way as the node, installs it and updates the
+//! configuration.
 
 use super::{authority, files};
 use crate::connect::CA_FILE;
@@ -16,12 +17,12 @@ use toml_edit::{DocumentMut, table, value};
 
 #[derive(Args)]
 pub struct Install {
-    /// As `cert issue` has made it for this node.
+    /// Certificate file that `cert issue` created for this node.
     file: PathBuf,
-    /// The tls.mode. Without it: permissive, unless TLS is on already.
+    /// Value for tls.mode. Defaults to permissive, or to the current mode if TLS is already enabled.
     #[arg(long, value_parser = ["permissive", "required"])]
     mode: Option<String>,
-    /// Also if the CAs of the present file have not issued it, or that is another node's.
+    /// Install the certificate even if its CA is not trusted yet, or if the installed file belongs to another node.
     #[arg(long)]
     force: bool,
 }
@@ -31,23 +32,24 @@ fn check(pem_file: &PemFile, config: &Config) -> Result<NodeTls, Unfit> {
     NodeTls::new(pem_file, None, &config.cluster.name, &name, crate::now_ms() / 1_000)
 }
 
-/// Checks the file that a configuration names.
+/// Validates the certificate file that the configuration refers to.
 ///
 /// # Errors
-/// Why the node would not start with it.
+/// Returns the reason why the node would not start with this file.
 pub fn check_installed(config: &Config) -> Result<(), String> {
     let (pem_file, _) = read_pem_file(Path::new(&config.tls.file)).map_err(|error| error.to_string())?;
     check(&pem_file, config).map(drop).map_err(|why| format!("{} {why}", config.tls.file))
 }
 
-/// The node's user and group, if this process can give a file away: those of its data, or of the package.
+/// Returns the node's user and group: the owner of the data directory, or else the package's `mareedb` user. Returns
+/// `None` if this process is not root and so cannot change file ownership.
 fn owner(config: &Config) -> Option<(u32, u32)> {
     let of_data = std::fs::metadata(&config.server.data_dir).ok().map(|dir| (dir.uid(), dir.gid()));
     let of_package = || User::from_name("mareedb").ok()?.map(|user| (user.uid.as_raw(), user.gid.as_raw()));
     of_data.filter(|(user, _)| *user != 0).or_else(of_package).filter(|_| geteuid().is_root())
 }
 
-/// The text of a configuration with these settings, each in its section. Comments and line ends stay.
+/// Applies `(section, name, value)` settings to the text of a configuration, preserving comments and line endings.
 fn edited(text: &str, settings: &[(&str, &str, &str)]) -> Option<String> {
     let mut document: DocumentMut = text.trim_start_matches('\u{feff}').parse().ok()?;
     for (section, name, wanted) in settings {
@@ -61,7 +63,8 @@ fn edited(text: &str, settings: &[(&str, &str, &str)]) -> Option<String> {
 }
 
 impl Install {
-    /// Other nodes have the CAs that this one has now.
+    /// Checks that the new certificate was issued by a CA that this node already trusts. The other nodes are assumed to
+    /// trust the same CAs.
     fn check_trusted(&self, config: &Config) -> Result<(), Failure> {
         let (Ok((present, _)), mut new) = (read_pem_file(Path::new(&config.tls.file)), read_pem_file(&self.file)?.0)
         else {
@@ -72,8 +75,7 @@ impl Install {
             return Ok(());
         }
         Err(Failure::Local(format!(
-            "{} is of a CA that this node does not trust yet, so other nodes would refuse it; nothing was changed\n       \
-             docs/tls.md says how to replace a CA without a pause. --force installs it anyway.",
+            "{} was issued by a CA that this node does not trust yet, so other nodes would reject it; nothing was changed\n       See docs/tls.md for how to replace a CA without downtime, or use --force to install it anyway.",
             self.file.display()
         )))
     }
@@ -83,7 +85,7 @@ impl Install {
         let (pem_file, bytes) = read_pem_file(&self.file)?;
         let (mut config, mut changes) = (before.clone(), Vec::new());
         let named = pem_file.certificate().ok().and_then(|it| it.identity.as_ref());
-        // A name that was chosen stays, and the check says what differs.
+        // Only the default cluster name is replaced. For a custom name, the check below reports the mismatch.
         if let Some(named) = named.filter(|it| {
             it.cluster != before.cluster.name
                 && before.cluster.name == Config::default().cluster.name
@@ -96,7 +98,7 @@ impl Install {
             |why: &dyn std::fmt::Display| Failure::Local(format!("{} {why}; nothing was changed", self.file.display()));
         let until_ms = check(&pem_file, &config).map_err(|why| unfit(&why))?.expires_unix_s.saturating_mul(1_000);
         if until_ms < crate::now_ms() {
-            return Err(unfit(&"has a certificate that has expired: maree-db-cli cert renew makes a new one"));
+            return Err(unfit(&"contains an expired certificate: renew it with maree-db-cli cert renew"));
         }
         if before.tls.mode != TlsMode::Off {
             self.check_trusted(&config)?;
@@ -105,7 +107,7 @@ impl Install {
         let mode = self.mode.as_deref().unwrap_or(kept.as_str());
         changes.extend((mode != before.tls.mode.as_str()).then_some(("tls", "mode", mode)));
 
-        // Beside the configuration, wherever that is.
+        // By default, install the certificate next to the configuration file.
         let mut path = PathBuf::from(&config.tls.file);
         if config.tls == Config::default().tls {
             path =
@@ -119,18 +121,18 @@ impl Install {
         if let Some(other) = replaced.and_then(|it| it.identity.as_ref()).filter(|it| Some(*it) != named && !self.force)
         {
             return Err(Failure::Local(format!(
-                "{name} is the file of {other}; nothing was changed\n       Name another one in tls.file. --force replaces it."
+                "{name} belongs to {other}; nothing was changed\n       Set tls.file to another path, or use --force to replace the file."
             )));
         }
         files::write(&path, &bytes, 0o600, owner(&config))?;
-        // One with other CAs is somebody else's.
+        // A CA file that contains unknown CAs is not ours to overwrite.
         let ca_file = path.with_file_name(CA_FILE);
         let is_known = |ca| [&pem_file].into_iter().chain(&present).any(|it| it.authorities.contains(ca));
         let others = read_pem_file(&ca_file).map(|(it, _)| it.authorities).unwrap_or_default();
         if others.iter().all(is_known) {
             files::write(&ca_file, authority::pem(&pem_file.authorities).as_bytes(), 0o644, None)?;
         } else {
-            output::to_stderr(&format!("note: {} has other CAs, and stays as it is\n", ca_file.display()));
+            output::to_stderr(&format!("note: {} contains other CAs and was left unchanged\n", ca_file.display()));
         }
         if !changes.is_empty() {
             let read = std::fs::read_to_string(settings).ok().and_then(|text| edited(&text, &changes));
@@ -144,7 +146,7 @@ impl Install {
         let addresses = pem_file.certificates().next().map(super::show::addresses).unwrap_or_default();
         if config.tls.public_file.is_none() && addresses.iter().all(|it| it != host) {
             output::to_stderr(&format!(
-                "note: the certificate does not name {host}, so clients that ask there refuse it, as this command line does\n"
+                "note: the certificate is not valid for {host}, so clients that connect to that address, including maree-db-cli, will reject it\n"
             ));
         }
         if format == Format::Json {
@@ -160,7 +162,7 @@ impl Install {
         );
         lines.extend(replaced.map(|old| format!("It replaces the certificate {}", old.fingerprint)));
         lines.push(match changes.is_empty() {
-            true => "A running node takes it within two seconds.".into(),
+            true => "A running node loads it within two seconds.".into(),
             false => {
                 "Next, on one node at a time: systemctl restart mareedb && maree-db-cli cluster wait --healthy".into()
             }

@@ -1,4 +1,4 @@
-//! The command `cert` (docs/tls.md).
+//! The `cert` command. See docs/tls.md.
 
 mod authority;
 mod files;
@@ -18,72 +18,73 @@ use show::Shown;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-/// The CA that signs.
+/// Options for signing certificates.
 #[derive(Args)]
 pub struct Signer {
-    /// The directory with ca.pem and ca.key. New files are written there.
+    /// Directory containing ca.pem and ca.key. New files are also written there.
     #[arg(long, default_value = ".")]
     dir: PathBuf,
-    /// How long the certificates hold.
+    /// Validity period of the certificates.
     #[arg(long, default_value = "365d", value_parser = crate::long_duration)]
     valid_for: Duration,
 }
 
-/// Commands about certificates.
+/// Subcommands of `cert`.
 #[derive(Subcommand)]
 pub enum Command {
-    /// Makes a CA: ca.pem, which all may read, and ca.key, which stays off the nodes.
+    /// Create a CA: the public ca.pem, and the private ca.key, which must be kept off the nodes.
     Init {
-        /// Where they are written.
+        /// Directory to write the files to.
         #[arg(long, default_value = ".")]
         dir: PathBuf,
-        /// The cluster.name that its certificates name.
+        /// Cluster name (cluster.name) for the certificates that this CA issues.
         #[arg(long, value_name = "NAME", default_value = "mareedb")]
         cluster: String,
-        /// How long it holds.
+        /// Validity period of the CA.
         #[arg(long, default_value = "3650d", value_parser = crate::long_duration)]
         valid_for: Duration,
     },
-    /// Makes a file NAME.pem for each node and user, with its key, its certificate and the CA.
+    /// Create a NAME.pem file for each node and user, containing the private key, the certificate and the CA.
     Issue {
-        /// A node's cluster.node_id, and the addresses by which clients reach it: node1=192.168.1.10,db.example.com
+        /// A node's cluster.node_id and the addresses that clients connect to, for example
+        /// node1=192.168.1.10,db.example.com
         #[arg(value_name = "NODE=ADDRESS,...", required_unless_present = "user")]
         nodes: Vec<String>,
-        /// A user, who then needs no password.
+        /// Issue a client certificate for this user, who then needs no password.
         #[arg(long, value_name = "NAME")]
         user: Vec<String>,
-        /// The cluster.name; that of `cert init` without it.
+        /// Cluster name (cluster.name). Defaults to the name given to `cert init`.
         #[arg(long, value_name = "NAME")]
         cluster: Option<String>,
         #[command(flatten)]
         signer: Signer,
     },
-    /// Replaces files by ones with the same names, a new key and a new end.
+    /// Renew certificate files in place, with the same names, a new key and a new expiry date.
     Renew {
-        /// As `cert issue` has made them.
+        /// Certificate files created by `cert issue`.
         #[arg(required = true)]
         files: Vec<PathBuf>,
         #[command(flatten)]
         signer: Signer,
     },
-    /// Installs a node's file on this machine, and turns TLS on in its configuration.
+    /// Install a node's certificate file on this machine, and enable TLS in the node's configuration.
     Install(install::Install),
-    /// Shows whom certificates name, and until when.
+    /// Show the subjects and expiry dates of certificates.
     Show {
-        /// A file, or a node's HOST:PORT.
+        /// Certificate file, or HOST:PORT of a node.
         what: String,
     },
-    /// Has the cluster refuse a certificate, for example a stolen one.
+    /// Revoke a certificate, for example a stolen one, so that the cluster rejects it.
     Refuse {
-        /// Its file, or its SHA-256 as `cert show` prints it.
+        /// Certificate file, or the SHA-256 fingerprint printed by `cert show`.
         certificate: String,
-        /// Takes that back.
+        /// Undo the revocation.
         #[arg(long)]
         undo: bool,
     },
 }
 
-/// Prints files that were written, and what to do with them.
+/// Prints the certificates that were written, followed by the next steps.
 fn written(all: &[Shown], next: &str, format: Format) -> Result<Exit, Failure> {
     match format {
         Format::Json => output::json(&all),
@@ -99,11 +100,11 @@ fn issue(
 ) -> Result<Exit, Failure> {
     let has = |kind| subjects.iter().any(|(_, subject)| subject.identity.kind == kind);
     let next = [
-        (Kind::Node, "Copy each node's file to its machine, and run there as root: maree-db-cli cert install FILE"),
-        (Kind::User, "A user's file is for maree-db-cli --cert FILE, and for curl --cert FILE."),
+        (Kind::Node, "Copy each node's file to its machine, then run this there as root: maree-db-cli cert install FILE"),
+        (Kind::User, "Use a user's file with maree-db-cli --cert FILE or curl --cert FILE."),
     ];
     let mut next: Vec<String> = next.into_iter().filter(|(kind, _)| has(*kind)).map(|(_, text)| text.into()).collect();
-    // All of them, before the first one is written.
+    // Issue all certificates before writing any of them.
     let made = subjects.iter().map(|(_, subject)| authority.issue(subject, signer.valid_for));
     let made: Vec<String> = made.collect::<Result<_, _>>()?;
     let mut all = Vec::new();
@@ -112,7 +113,7 @@ fn issue(
         files::write(path, text.as_bytes(), 0o600, None)?;
         if let Some(old) = &replaces {
             next.push(format!(
-                "{} replaces a certificate that stays valid. If that was stolen: maree-db-cli cert refuse {old}",
+                "{} replaces a certificate that remains valid. If the old one was stolen, run: maree-db-cli cert refuse {old}",
                 path.display()
             ));
         }
@@ -136,19 +137,19 @@ fn new_subjects(
         let path = dir.join(format!("{name}.pem"));
         if all.iter().any(|(other, _)| *other == path) {
             return Err(Failure::Usage(format!(
-                "{name} is named twice; several addresses of a node have commas between them"
+                "{name} is specified twice; separate multiple addresses of a node with commas"
             )));
         }
         files::refuse_existing(
             &path,
-            "maree-db-cli cert renew FILE gives it a new end. For other addresses, move it away first.",
+            "To extend its validity, run maree-db-cli cert renew FILE. To change its addresses, move the file away first.",
         )?;
         all.push((path, subject));
     }
     Ok(all)
 }
 
-/// The SHA-256 of a file's certificate, or one as people write it.
+/// Parses a SHA-256 fingerprint in hex, with or without colons, or computes it from a certificate file.
 fn fingerprint(text: &str) -> Result<String, Failure> {
     let digits = text.replace(':', "").to_ascii_lowercase();
     if digits.len() == 64 && digits.bytes().all(|byte| byte.is_ascii_hexdigit()) {
@@ -156,17 +157,17 @@ fn fingerprint(text: &str) -> Result<String, Failure> {
     }
     if !Path::new(text).exists() {
         return Err(Failure::Usage(format!(
-            "'{text}' is neither a file nor a SHA-256 of 64 digits, as maree-db-cli cert show prints it"
+            "'{text}' is neither a file nor a 64-digit SHA-256 fingerprint as printed by maree-db-cli cert show"
         )));
     }
     let own = show::of_file(Path::new(text))?.into_iter().find(|shown| !shown.is_ca);
     own.map(|shown| shown.sha256).ok_or_else(|| {
-        Failure::Usage(format!("{text} has only CAs. To drop one, install files without it: docs/tls.md"))
+        Failure::Usage(format!("{text} contains only CA certificates. To stop trusting a CA, install files that omit it: see docs/tls.md"))
     })
 }
 
 impl Command {
-    /// `settings`: the configuration of this machine's node.
+    /// Runs the subcommand. `settings` is the path of the local node's configuration file.
     pub async fn run(
         self,
         settings: &Path,
@@ -177,7 +178,7 @@ impl Command {
             Command::Init { dir, cluster, valid_for } => {
                 let [certificate, key] = authority::create(&dir, &cluster, valid_for)?;
                 let next = format!(
-                    "Its key is {}: keep that safe, and off the nodes.\nNext: maree-db-cli cert issue node1=ADDRESS node2=ADDRESS node3=ADDRESS",
+                    "The CA's private key is {}: keep it safe and off the nodes.\nNext: maree-db-cli cert issue node1=ADDRESS node2=ADDRESS node3=ADDRESS",
                     key.display()
                 );
                 written(&show::of_file(&certificate)?, &next, format)
@@ -197,7 +198,7 @@ impl Command {
             Command::Show { what } => show::run(&what, format),
             Command::Refuse { certificate, undo } => {
                 let (sha256, mut change) = (fingerprint(&certificate)?, v1::AuthChange::default());
-                let done = format!("the certificate {sha256} is {}", if undo { "refused no more" } else { "refused" });
+                let done = format!("the certificate {sha256} is {}", if undo { "no longer revoked" } else { "revoked" });
                 *if undo { &mut change.allow_certificate } else { &mut change.refuse_certificate } = Some(sha256);
                 crate::auth::change(&connect()?, change, &done, format).await
             }

@@ -1,4 +1,4 @@
-//! Shows certificates: those of a file, or those that a node shows to clients.
+//! Displays the certificates in a file, or those that a node presents to clients.
 
 use crate::failure::{Exit, Failure};
 use crate::output::{self, Format, readable};
@@ -14,19 +14,19 @@ use std::path::Path;
 use x509_parser::extensions::GeneralName;
 use x509_parser::parse_x509_certificate;
 
-/// A certificate.
+/// The displayed details of a certificate.
 #[derive(Serialize)]
 pub struct Shown {
-    /// Its file, or the endpoint that shows it.
+    /// The file or endpoint that the certificate came from.
     source: String,
-    /// Its node or user as a URI, or else its subject.
+    /// The node or user identity as a URI, or the X.509 subject if there is none.
     names: String,
     pub is_ca: bool,
     addresses: Vec<String>,
     issuer: String,
     expires_unix_ms: u64,
     pub sha256: String,
-    /// The SHA-256 of the certificate that the file had before.
+    /// SHA-256 fingerprint of the certificate that this one replaced.
     #[serde(skip_serializing_if = "Option::is_none")]
     replaces_sha256: Option<String>,
 }
@@ -37,7 +37,7 @@ impl Shown {
     }
 }
 
-/// The host names and IP addresses of a certificate.
+/// Returns the host names and IP addresses for which a certificate is valid.
 pub fn addresses(der: &CertificateDer<'_>) -> Vec<String> {
     let parsed = parse_x509_certificate(der).ok();
     let names = parsed.as_ref().and_then(|(_, it)| it.subject_alternative_name().ok()?);
@@ -70,10 +70,10 @@ fn of<'a>(source: &str, all: impl Iterator<Item = &'a CertificateDer<'static>>) 
     };
     let all: Option<Vec<Shown>> = all.map(shown).collect();
     all.filter(|all| !all.is_empty())
-        .ok_or_else(|| Failure::Local(format!("{source} has no certificate, or one that is not X.509 version 3")))
+        .ok_or_else(|| Failure::Local(format!("{source} contains no certificate, or one that is not X.509 version 3")))
 }
 
-/// Those of a file, that of its key first.
+/// Reads the certificates in a file, starting with the one that matches its private key.
 pub fn of_file(path: &Path) -> Result<Vec<Shown>, Failure> {
     of(&path.strip_prefix(".").unwrap_or(path).display().to_string(), read_pem_file(path)?.0.certificates())
 }
@@ -89,7 +89,7 @@ fn of_node(endpoint: &str) -> io::Result<Vec<CertificateDer<'static>>> {
     mareedb_tls::shown_by(&mut stream, host.trim_matches(['[', ']']))
 }
 
-/// One line for each.
+/// Formats a table with one row per certificate.
 pub fn table(all: &[Shown]) -> String {
     let row = |it: &Shown| {
         vec![
@@ -120,7 +120,7 @@ fn screen(it: &Shown) -> String {
 }
 
 pub fn run(what: &str, format: Format) -> Result<Exit, Failure> {
-    // A file's name is not to be looked up as a host.
+    // Avoid resolving a file name as a host name.
     let all = if Path::new(what).exists() || !what.contains(':') && what.parse::<IpAddr>().is_err() {
         of_file(Path::new(what))?
     } else {

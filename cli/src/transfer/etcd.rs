@@ -1,4 +1,5 @@
-//! Reads the keys of a living etcd, page by page at one revision, over its gRPC API. A key with a lease gets what is left of that as its TTL.
+//! Reads keys from a running etcd over gRPC, page by page at a single revision. A key attached to a lease gets the
+//! lease's remaining time as its TTL.
 
 use crate::failure::Failure;
 use crate::output;
@@ -16,14 +17,14 @@ use tonic::client::Grpc;
 use tonic::codegen::http::uri::PathAndQuery;
 use tonic::{Code, Status};
 
-/// Keys of a page at first. Pages that are too large are asked for again, with half as many.
+/// Initial number of keys per page. If a page is too large, it is requested again with half as many.
 const PAGE_KEYS: i64 = 2_000;
-/// After a small page the next one has up to so many times its keys.
+/// Maximum factor by which the page size grows after a small page.
 const GROWTH_MAX: usize = 4;
 const PAGE_BYTES_MAX: usize = 64 << 20;
 const TIME_LIMIT: Duration = Duration::from_secs(30);
 
-// Of etcd's messages, the fields that are used here.
+// These types declare only the fields of etcd's messages that are used here.
 #[derive(Clone, PartialEq, Message)]
 struct RangeRequest {
     #[prost(bytes = "bytes", tag = "1")]
@@ -70,7 +71,7 @@ struct TimeToLiveRequest {
 
 #[derive(Clone, PartialEq, Message)]
 struct TimeToLiveResponse {
-    /// Whole seconds; -1: the lease has ended.
+    /// Remaining time in whole seconds, or -1 if the lease has expired.
     #[prost(int64, tag = "3")]
     ttl: i64,
 }
@@ -86,14 +87,14 @@ async fn ask<Q: Message + 'static, A: Message + Default + 'static>(
     Ok(answer.await?.into_inner())
 }
 
-/// When a lease ends, in milliseconds since 1970.
+/// Returns a lease's expiry time in Unix milliseconds.
 async fn end_of(etcd: &mut Grpc<Channel>, id: i64) -> Result<u64, Status> {
     let left: TimeToLiveResponse = ask(etcd, "/etcdserverpb.Lease/LeaseTimeToLive", TimeToLiveRequest { id }).await?;
-    // Rounded up, so that it is not early.
+    // Round up, so that keys never expire early.
     Ok(crate::now_ms() + u64::try_from(left.ttl + 1).unwrap_or(0) * 1000)
 }
 
-/// Writes the keys with a prefix as JSON lines.
+/// Copies the keys with `prefix` from etcd to `out` as JSON lines.
 pub(super) async fn copy(
     url: &str,
     credentials: &Credentials,
@@ -101,9 +102,9 @@ pub(super) async fn copy(
     out: &mut impl Write,
 ) -> Result<(), Failure> {
     if url.contains('@') {
-        // The URL is not shown, since it may have a password.
+        // Do not print the URL, because it may contain a password.
         return Err(Failure::Usage(
-            "the URL of --etcd has a user or a password, and neither is sent: give --etcd-cert of a user, or start an etcd from a snapshot".into(),
+            "a user name or password in the --etcd URL is not supported: pass a user's certificate with --etcd-cert, or start an etcd from a snapshot".into(),
         ));
     }
     let failed = |why: &dyn std::fmt::Display, way_out: &str| {
@@ -112,21 +113,21 @@ pub(super) async fn copy(
     let refused = |status: Status| {
         let way_out = match status.message() {
             why if why.contains("compacted") => {
-                "Run it again while etcd does not compact, or prefix by prefix (--prefix)."
+                "Retry while etcd is not compacting, or import one prefix at a time with --prefix."
             }
             why if why.contains("user name") || why.contains("permission") => {
-                "No password is sent: give --etcd-cert of a user, or start an etcd from a snapshot."
+                "Password authentication is not supported: pass a user's certificate with --etcd-cert, or start an etcd from a snapshot."
             }
             why if why.contains("TLS") || url.starts_with("https://") => {
-                "It may need --etcd-ca FILE, and --etcd-cert with a client's key and certificate in one file."
+                "You may need --etcd-ca FILE, and --etcd-cert with a file that contains a client key and certificate."
             }
             _ => {
-                "Give the client URL of an etcd 3 that runs, for example http://10.0.0.5:2379; https:// if it has TLS."
+                "Specify the client URL of a running etcd 3, for example http://10.0.0.5:2379. Use https:// for TLS."
             }
         };
         match status.message() {
             _ if status.code() == Code::Unimplemented => {
-                failed(&"that server does not have the API of etcd 3", way_out)
+                failed(&"the server does not implement the etcd v3 API", way_out)
             }
             "" => failed(&status.code(), way_out),
             why => failed(&why, way_out),
@@ -139,9 +140,9 @@ pub(super) async fn copy(
     let address = if has_port { address.to_owned() } else { format!("{address}:2379") };
     let channel = security
         .channel(&address, |endpoint| endpoint.connect_timeout(crate::TIMEOUT).timeout(TIME_LIMIT))
-        .map_err(|_| refused(Status::invalid_argument("it is no URL")))?;
+        .map_err(|_| refused(Status::invalid_argument("invalid URL")))?;
     let mut etcd = Grpc::new(channel).max_decoding_message_size(PAGE_BYTES_MAX);
-    // To etcd one zero byte is the first key, and the end of all.
+    // In etcd, a single zero byte means the first key as a range start, and no upper bound as a range end.
     let or_zero = |key: Bytes| {
         if key.is_empty() { Bytes::from_static(&[0]) } else { key }
     };
@@ -178,12 +179,12 @@ pub(super) async fn copy(
                 .map_err(Failure::Local)?;
         }
         out.write_all(&lines).map_err(|error| {
-            failed(&error, "Make room in the directory for temporary files, or name another one in TMPDIR.")
+            failed(&error, "Free up space in the temporary directory, or set TMPDIR to another one.")
         })?;
         progress.show(&format!("reading etcd: {keys} keys"));
         if !page.more {
             drop(progress);
-            output::to_stderr(&format!("read {keys} keys of etcd's revision {}\n", request.revision));
+            output::to_stderr(&format!("read {keys} keys from etcd at revision {}\n", request.revision));
             return Ok(());
         }
     }

@@ -1,4 +1,4 @@
-//! The command `export`: the keys of one revision, into a file that is there only when it is whole.
+//! The `export` command, which writes the keys at a single revision. An output file appears only once it is complete.
 
 use super::FileFormat;
 use super::file::{csv, json};
@@ -19,26 +19,26 @@ use std::io::{Read, Write};
 use std::path::{Path, PathBuf};
 use tempfile::NamedTempFile;
 
-/// Writes keys.
+/// Export keys.
 #[derive(Args)]
 pub struct Export {
-    /// The file, or a pipe; - is standard output. It replaces no file but an export.
+    /// Output file or pipe, or - for standard output. An existing file is overwritten only if it is an export.
     #[arg(default_value = "-")]
     file: PathBuf,
-    /// Only the keys that begin with it.
+    /// Export only the keys with this prefix.
     #[arg(long, default_value = "")]
     prefix: OsString,
-    /// Without it: CSV if the file's name ends with .csv, else JSON lines.
+    /// File format. Defaults to CSV if the file name ends with .csv, and to JSON lines otherwise.
     #[arg(long, value_enum)]
     format: Option<FileFormat>,
-    /// As of this time, for example 2026-12-18T10:00Z, or 10m for ten minutes ago.
+    /// Export as of this time, for example 2026-12-18T10:00Z, or 10m for ten minutes ago.
     #[arg(long, value_name = "TIME", value_parser = crate::time_ms)]
     at: Option<u64>,
 }
 
-/// Where the lines go.
+/// The destination of the exported lines.
 enum Sink {
-    /// The file gets its name only when it is whole.
+    /// A temporary file that is renamed to `target` once it is complete.
     File {
         part: NamedTempFile,
         target: PathBuf,
@@ -46,7 +46,8 @@ enum Sink {
     Stream(File),
 }
 
-/// Whether a file has keys as an export writes them. Any other content is somebody's data, and an error.
+/// Returns whether a file contains exported keys. Any other content is an error, so that unrelated data is never
+/// overwritten.
 fn has_exported_keys(path: &Path) -> Result<bool, Failure> {
     let mut start = Vec::new();
     match File::open(path).and_then(|file| file.take(2 * csv::HEAD.len() as u64).read_to_end(&mut start)) {
@@ -59,7 +60,7 @@ fn has_exported_keys(path: &Path) -> Result<bool, Failure> {
         Some(rows) => Ok(!rows.is_empty()),
         None if start.is_empty() || start.starts_with(r#"{"key":""#) => Ok(!start.is_empty()),
         None => {
-            let what = if start.starts_with("MAREEBAK") { "a backup" } else { "no export" };
+            let what = if start.starts_with("MAREEBAK") { "a backup" } else { "not an export" };
             Err(Failure::Usage(format!("{} exists and is {what}: remove it, or choose another name", path.display())))
         }
     }
@@ -68,7 +69,7 @@ fn has_exported_keys(path: &Path) -> Result<bool, Failure> {
 impl Export {
     pub async fn run(self, connection: Connection) -> Result<Exit, Failure> {
         match Destination::of(&self.file)? {
-            // A write to a stream may block, and has nothing to clean up.
+            // Keep the default signal handling, because a write to a stream may block and there is nothing to clean up.
             Destination::Stream(stream) => self.write(connection, Sink::Stream(stream), false).await,
             Destination::File(target) => {
                 let had_keys = has_exported_keys(&target)?;
@@ -83,7 +84,7 @@ impl Export {
         }
     }
 
-    /// `had_keys`: whether the file that is replaced has any.
+    /// Writes the export to `sink`. `had_keys` indicates whether the file being replaced contains any keys.
     async fn write(&self, connection: Connection, mut sink: Sink, had_keys: bool) -> Result<Exit, Failure> {
         let is_csv = self
             .format
@@ -103,7 +104,8 @@ impl Export {
             let page = client.next_page(&mut request).await;
             let mut page = page.map_err(|error| failure(error, keys))?;
             for item in &mut page.items {
-                // Only keys of the first partition tell when their lease ends, and that time passes while the cluster is stopped.
+                // Only keys in the first partition carry their lease's expiry time, and that time can pass while the
+                // cluster is stopped.
                 if item.lease != 0 && item.expires_unix_ms <= crate::now_ms() {
                     let ends = match &mut ends {
                         Some(ends) => ends,
@@ -124,7 +126,7 @@ impl Export {
             }
             match &mut sink {
                 Sink::File { part, .. } => {
-                    part.write_all(&out).map_err(|error| local(path, format!("{error}; it is not written")))?
+                    part.write_all(&out).map_err(|error| local(path, format!("{error}; the export was not written")))?
                 }
                 Sink::Stream(stream) => write_to(stream, path, &out)?,
             }
@@ -144,22 +146,22 @@ impl Export {
             written.and_then(|_| File::open(dir)?.sync_all()).map_err(|error| local(path, error))?;
         }
         if had_keys && keys == 0 {
-            output::to_stderr("note: there are no keys, and an export that had some was replaced\n");
+            output::to_stderr("note: there are no keys, and the empty export replaced one that contained keys\n");
         }
         if ended > 0 {
-            output::to_stderr(&format!("note: {ended} keys are written as expired: their lease has ended\n"));
+            output::to_stderr(&format!("note: {ended} keys were exported as expired because their lease no longer exists\n"));
         }
         if too_long > 0 {
             output::to_stderr(&format!(
-                "note: {too_long} values are longer than a spreadsheet's cell: it would cut them when it saves the file\n"
+                "note: {too_long} values are too long for a spreadsheet cell and would be truncated if a spreadsheet saved the file\n"
             ));
         }
-        output::to_stderr(&format!("exported {keys} keys of revision {}\n", request.revision));
+        output::to_stderr(&format!("exported {keys} keys at revision {}\n", request.revision));
         Ok(Exit::Done)
     }
 }
 
-/// The leases that the caller may see, with their ends: all, for who may read all keys.
+/// Returns the expiry times of the leases visible to the caller. A caller who may read all keys sees all leases.
 async fn lease_ends(connection: &Connection) -> Result<BTreeMap<u64, u64>, Failure> {
     let mut ends = BTreeMap::new();
     loop {
@@ -175,21 +177,22 @@ async fn lease_ends(connection: &Connection) -> Result<BTreeMap<u64, u64>, Failu
     }
 }
 
-/// A lease that lives after its end has stood still, and has its TTL left at most.
+/// Returns the expiry time of a live lease. If that time has passed, the lease was paused and has at most its TTL
+/// remaining.
 fn end_of_living(lease: &v1::Lease) -> u64 {
     let now_ms = crate::now_ms();
     if lease.expires_unix_ms > now_ms { lease.expires_unix_ms } else { now_ms + lease.ttl_ms }
 }
 
-/// When a lease that is gone has ended.
+/// Placeholder expiry time for a lease that no longer exists.
 const ENDED: u64 = 1;
 
-/// The end of a lease that is not listed: it is gone, or somebody else's.
+/// Returns the expiry time of an unlisted lease, which either no longer exists or belongs to another user.
 async fn lease_end(connection: &Connection, lease: u64) -> Result<u64, Failure> {
     let found = connection.call(Repeat::Read, async |channel, timeout_ms| {
         Connection::leases(channel).look(v1::LeaseRequest { lease, timeout_ms, ..Default::default() }).await
     });
-    let remedy = "A key has that lease, so its end is not known. Export as a user who may read all keys.";
+    let remedy = "A key is attached to that lease, so its expiry time is unknown. Export as a user who may read all keys.";
     match found.await.map_err(Failure::from) {
         Ok(found) => Ok(end_of_living(found.get_ref())),
         Err(Failure::Api(error)) if error.code == ErrorCode::NotFound => Ok(ENDED),
@@ -200,9 +203,9 @@ async fn lease_end(connection: &Connection, lease: u64) -> Result<u64, Failure> 
     }
 }
 
-/// Why an export has failed after so many keys.
+/// Converts an error that occurred after `keys` keys were exported.
 fn failure(error: mareedb_client::Error, keys: usize) -> Failure {
-    let remedy = "The export takes longer than the history is kept. Take a backup, and read that with backup cat.";
+    let remedy = "The export took longer than history is retained. Take a backup instead, and read it with backup cat.";
     match error.into() {
         Failure::Api(error) if error.code == ErrorCode::RevisionCompacted && keys > 0 => {
             Failure::Api(error.with_remedy(remedy))

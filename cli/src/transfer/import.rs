@@ -1,4 +1,4 @@
-//! The command `import`: it checks all of its input, and then writes it in many transactions.
+//! The `import` command, which validates the entire input and then writes it in multiple transactions.
 
 use super::file::{self, Entries, Entry};
 use super::{FileFormat, etcd};
@@ -21,47 +21,47 @@ use std::fs::File;
 use std::io::{BufReader, Seek};
 use std::path::PathBuf;
 
-/// Puts of one transaction: what a node takes by default.
+/// Maximum number of puts per transaction, which matches a node's default limit.
 const BATCH_PUTS: usize = 128;
 const BATCH_BYTES: usize = 512 << 10;
 
-/// Reads keys.
+/// Import keys.
 #[derive(Args)]
 pub struct Import {
-    /// The file; - is standard input.
+    /// File to import, or - for standard input.
     #[arg(required_unless_present = "etcd")]
     file: Option<PathBuf>,
-    /// Without it the first character decides: a brace begins JSON lines.
+    /// File format. By default, input that starts with a brace is read as JSON lines, and other input as CSV.
     #[arg(long, value_enum)]
     format: Option<FileFormat>,
-    /// The encoding of keys and values that name none, utf8 or base64. Without it they are text.
-    #[arg(long, value_parser = |text: &str| text.parse::<Encoding>().map_err(|_| "utf8 or base64 is wanted"))]
+    /// Encoding for entries that do not specify one: utf8 or base64. By default, they are read as text.
+    #[arg(long, value_parser = |text: &str| text.parse::<Encoding>().map_err(|_| "expected utf8 or base64"))]
     encoding: Option<Encoding>,
-    /// Reads all keys of this etcd, at one revision, for example http://10.0.0.5:2379.
+    /// Import all keys at a single revision from this etcd endpoint, for example http://10.0.0.5:2379.
     #[arg(long, value_name = "URL", conflicts_with_all = ["file", "format"])]
     etcd: Option<String>,
-    /// Of an etcd with TLS: its CA.
+    /// CA file for connecting to etcd over TLS.
     #[arg(long, value_name = "FILE", requires = "etcd")]
     etcd_ca: Option<PathBuf>,
-    /// Of an etcd with TLS: one file with a client's key and certificate.
+    /// File containing the client key and certificate for connecting to etcd over TLS.
     #[arg(long, value_name = "FILE", requires = "etcd")]
     etcd_cert: Option<PathBuf>,
-    /// Of an etcd: only the keys that begin with it.
+    /// Import only the etcd keys with this prefix.
     #[arg(long, requires = "etcd", conflicts_with = "file")]
     prefix: Option<OsString>,
-    /// Checks all of the input, and writes nothing.
+    /// Validate the entire input without writing anything.
     #[arg(long)]
     dry_run: bool,
 }
 
-/// Checks what no cluster takes.
+/// Rejects entries that are invalid regardless of the cluster's settings.
 fn checked(entry: Entry) -> Result<Entry, (u64, String)> {
     let why = match entry.ttl_ms.or(left_ms(&entry).map(|left| left.max(TTL_MS_MIN))) {
         _ if entry.key.is_empty() => "the key is empty".into(),
-        None if entry.on_expiry.is_some() => "it has on_expiry, and no ttl_ms".into(),
+        None if entry.on_expiry.is_some() => "on_expiry requires ttl_ms".into(),
         _ if entry.on_expiry.as_ref().is_some_and(|put| put.key.is_empty()) => "on_expiry.key is empty".into(),
-        Some(ms @ ..TTL_MS_MIN) => format!("ttl_ms is {ms}, at least {TTL_MS_MIN}"),
-        Some(ms) if ms > TTL_MS_MAX => "it ends in more than ten years".into(),
+        Some(ms @ ..TTL_MS_MIN) => format!("ttl_ms is {ms}, but must be at least {TTL_MS_MIN}"),
+        Some(ms) if ms > TTL_MS_MAX => "the key must expire within ten years".into(),
         _ => return Ok(entry),
     };
     Err((entry.line, why))
@@ -71,7 +71,7 @@ fn left_ms(entry: &Entry) -> Option<u64> {
     Some(entry.expires_unix_ms?.saturating_sub(crate::now_ms()))
 }
 
-/// Asks the cluster whether it takes an entry, by a transaction whose comparison never holds.
+/// Checks whether the cluster would accept an entry, using a transaction whose comparison is always false.
 async fn ask(client: &Client, entry: &Entry) -> Result<(), mareedb_client::Error> {
     let never = v1::Compare { op: v1::compare::Operator::Less.into(), ..compare::absent(&entry.key) };
     let put =
@@ -81,16 +81,16 @@ async fn ask(client: &Client, entry: &Entry) -> Result<(), mareedb_client::Error
     client.txn_by(request).await.map(drop)
 }
 
-/// Whether an error is about what was sent.
+/// Returns whether an error was caused by the contents of the request.
 fn is_refusal(error: &mareedb_client::Error) -> bool {
     matches!(error.code(), Some(ErrorCode::BadRequest | ErrorCode::KeyTooLarge | ErrorCode::ValueTooLarge))
 }
 
-/// The put of an entry; `None`: it has expired.
+/// Converts an entry to a put. Returns `None` if the entry has expired.
 fn put_of(entry: &Entry) -> Option<v1::Op> {
     let ttl_ms = entry.ttl_ms.or(left_ms(entry).map(|left| match left {
         0 if entry.on_expiry.is_none() => 0,
-        // One that has expired is there for a moment, so that the put at its end is made.
+        // An expired entry with `on_expiry` gets the minimum TTL, so that its expiry write still happens.
         left => left.max(TTL_MS_MIN),
     }));
     let put = v1::op::Put {
@@ -103,9 +103,10 @@ fn put_of(entry: &Entry) -> Option<v1::Op> {
     (ttl_ms != Some(0)).then_some(v1::Op { op: Some(v1::op::Op::Put(put)) })
 }
 
-/// Whether an entry would overwrite the key of a client that holds a lock or waits for it, and so take the lock away.
+/// Returns whether an entry would overwrite the key of a lock's holder or waiter, which would make that client lose the
+/// lock.
 async fn is_in_lock_queue(client: &Client, entry: &Entry) -> Result<bool, mareedb_client::Error> {
-    // An exported key of a lock has the end of its lease.
+    // An exported lock key carries the expiry time of its lease.
     let has_end = entry.expires_unix_ms.is_some() || entry.ttl_ms.is_some();
     match lease_in_name(&entry.key).filter(|_| has_end) {
         Some(lease) => Ok(client.get(&entry.key).await?.is_some_and(|item| item.lease == lease)),
@@ -116,17 +117,17 @@ async fn is_in_lock_queue(client: &Client, entry: &Entry) -> Result<bool, mareed
 /// The entries with the longest key, the longest value, and the longest `on_expiry`.
 type Longest = [Option<Entry>; 3];
 
-/// An import while it writes.
+/// The state of an import's write phase.
 struct Writing<'a> {
     client: &'a Client,
-    /// The first line that may not be written.
+    /// The first line that might not have been written yet.
     line: u64,
     all: u64,
-    /// Puts of one transaction, as far as the node has taken them.
+    /// Maximum number of puts per transaction. It is reduced when the node rejects a batch.
     at_once: usize,
     written: u64,
     expired: u64,
-    /// Keys of locks that were left as they are.
+    /// Number of lock keys that were left unchanged.
     kept: u64,
     progress: Progress,
 }
@@ -137,7 +138,7 @@ impl Writing<'_> {
         for entry in entries {
             let entry = entry?;
             bytes += entry.key.len() + entry.value.len();
-            // Of a key that stands there twice the later line counts.
+            // A duplicate key starts a new batch, so that the later line wins.
             if batch.len() == BATCH_PUTS || bytes > BATCH_BYTES || keys.contains(&entry.key) {
                 self.write(&std::mem::take(&mut batch)).await?;
                 keys.clear();
@@ -149,9 +150,9 @@ impl Writing<'_> {
         self.write(&batch).await
     }
 
-    /// Writes entries of different keys.
+    /// Writes entries with distinct keys.
     async fn write(&mut self, mut left: &[Entry]) -> Result<(), Failure> {
-        // Fewer before a border, and more again behind it.
+        // The batch shrinks before a partition boundary and grows again after it.
         let mut within = BATCH_PUTS;
         while !left.is_empty() {
             let (now, rest) = left.split_at(left.len().min(self.at_once).min(within));
@@ -176,7 +177,7 @@ impl Writing<'_> {
                 Err(error) if now.len() > 1 && error.code() == Some(ErrorCode::TxnSpansPartitions) => {
                     within = now.len() / 2
                 }
-                // The node takes fewer at once, or one of them not at all.
+                // Either the batch exceeds the node's limits, or one of its entries is invalid.
                 Err(error) if now.len() > 1 && is_refusal(&error) => self.at_once = now.len() / 2,
                 Err(error) => return Err(Failure::repeatable(error)),
             }
@@ -201,13 +202,13 @@ impl Import {
         Input::open(&self.file.clone().unwrap_or_default())
     }
 
-    /// The entries of the input, from its beginning.
+    /// Rewinds the input and returns its entries.
     fn entries<'a>(&self, mut input: &'a File) -> Result<Entries<'a>, (u64, String)> {
         input.rewind().map_err(|error| (1, error.to_string()))?;
         file::read(BufReader::new(input), self.format.map(|it| it == FileFormat::Csv), self.encoding)
     }
 
-    /// Checks all entries. Returns how many there are, and the longest.
+    /// Validates all entries. Returns their count and the longest ones.
     fn check(&self, input: &File) -> Result<(u64, Longest), (u64, String)> {
         let (mut all, mut longest) = (0, Longest::default());
         let lengths = |entry: &Entry| {
@@ -232,7 +233,7 @@ impl Import {
             None => format!("{}:{line}", name.display()),
         };
         let broken = |(line, why), done| Failure::Local(format!("{}: {why}\n       {done}", place(line)));
-        let untouched = |error| broken(error, "Nothing was imported. Fix that, and run it again.");
+        let untouched = |error| broken(error, "Nothing was imported. Fix the input and run the command again.");
         let (all, longest) = self.check(&input).map_err(untouched)?;
         if all == 0 {
             output::to_stderr(&format!("note: {} is empty: it has no keys\n", name.display()));
@@ -258,13 +259,12 @@ impl Import {
             progress: Progress::new(),
         };
         if !self.dry_run {
-            let changed = |error| broken(error, "The file has changed meanwhile.");
+            let changed = |error| broken(error, "The file changed during the import.");
             let entries = self.entries(&input).map_err(changed)?;
             if let Err(failure) = until_signal(writing.write_all(entries.map(|entry| entry.map_err(changed)))).await {
                 writing.progress.show("");
                 output::to_stderr(&format!(
-                    "error: the import is not whole: it has stopped at {}. The {} keys before are written.\n       \
- Fix the cause and run it again: it writes the same keys anew.\n",
+                    "error: the import is incomplete: it stopped at {}. The {} preceding keys were written.\n       Fix the cause and run the command again. It will overwrite those keys.\n",
                     place(writing.line),
                     writing.written
                 ));
@@ -275,16 +275,16 @@ impl Import {
         drop(writing);
         if kept > 0 {
             output::to_stderr(&format!(
-                "note: {kept} keys were left as they are, because clients hold locks with them or wait for locks\n"
+                "note: {kept} keys were left unchanged, because clients are using them to hold or wait for locks\n"
             ));
         }
         match format {
             Format::Json => {
                 output::json(&serde_json::json!({ "read": all, "imported": written, "expired": expired, "kept": kept }))
             }
-            Format::Table if self.dry_run => output::line(&format!("{all} keys can be read; nothing was imported")),
+            Format::Table if self.dry_run => output::line(&format!("validated {all} keys; nothing was imported")),
             Format::Table if expired > 0 => output::line(&format!(
-                "imported {written} keys; {expired} had expired, or have a lease and no time of its end"
+                "imported {written} keys; skipped {expired} that had expired or had a lease but no expiry time"
             )),
             Format::Table => output::line(&format!("imported {written} keys")),
         }

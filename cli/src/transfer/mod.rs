@@ -1,4 +1,4 @@
-//! The commands `export` and `import`: keys as JSON lines or CSV, and the keys of an etcd.
+//! The `export` and `import` commands, which transfer keys as JSON lines or CSV and import them from etcd.
 
 mod etcd;
 mod export;
@@ -13,8 +13,8 @@ use clap::ValueEnum;
 
 #[derive(Clone, Copy, PartialEq, Eq, ValueEnum)]
 enum FileFormat {
-    /// One JSON object a line.
+    /// One JSON object per line.
     Jsonl,
-    /// For spreadsheets.
+    /// Comma-separated values, for spreadsheets.
     Csv,
 }

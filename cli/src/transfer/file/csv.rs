@@ -1,4 +1,5 @@
-//! CSV for spreadsheets. A cell that one would take for a number, a date or a formula begins with an apostrophe, which an import takes off again.
+//! CSV for spreadsheets. A cell that a spreadsheet would interpret as a number, date or formula is escaped with a
+//! leading apostrophe, which an import removes.
 
 use super::{Entries, Entry, encoding_of};
 use mareedb_api::rest::Encoding;
@@ -6,13 +7,13 @@ use mareedb_api::{time, v1};
 use std::collections::VecDeque;
 use std::io::BufRead;
 
-/// The first line. Without the byte-order mark Excel reads another encoding than UTF-8.
+/// The header row. Excel needs the byte-order mark to read the file as UTF-8.
 pub const HEAD: &str = "\u{feff}key,value,encoding,modified,version,expires\r\n";
-/// Characters of a spreadsheet's cell.
+/// Maximum number of characters in a spreadsheet cell.
 const CELL_MAX: usize = 32_767;
 const MONTHS: [&str; 12] = ["jan", "feb", "mar", "apr", "may", "jun", "jul", "aug", "sep", "oct", "nov", "dec"];
 
-/// Whether a spreadsheet may not keep a text as it is, or the text looks like one that was guarded.
+/// Returns whether a spreadsheet might alter `text`, or whether `text` looks as if it were already escaped.
 fn needs_guard(text: &str) -> bool {
     let text = text.trim_start_matches('\'');
     let word = text.trim().to_lowercase();
@@ -24,7 +25,8 @@ fn needs_guard(text: &str) -> bool {
         || is_date
 }
 
-/// Whether a text has a formula that a spreadsheet takes for a cell if it splits lines at semicolons or tabs. Quotes do not prevent that.
+/// Returns whether `text` contains a formula that becomes its own cell if a spreadsheet splits lines at semicolons or
+/// tabs. Quoting does not prevent this.
 fn hides_formula(text: &[u8]) -> bool {
     let later_parts = text.split(|byte| b";\t\n".contains(byte)).skip(1);
     later_parts.filter_map(|part| part.iter().find(|byte| !b" \"".contains(byte))).any(|first| b"=+-@".contains(first))
@@ -38,7 +40,7 @@ fn unguard(cell: &str) -> &str {
     cell.strip_prefix('\'').filter(|text| needs_guard(text)).unwrap_or(cell)
 }
 
-/// Adds the row of an item. Returns whether a spreadsheet's cells hold it.
+/// Appends the row for an item. Returns whether every field fits in a spreadsheet cell.
 pub fn write(out: &mut Vec<u8>, item: &v1::Item) -> Result<bool, String> {
     let failed = |error: &dyn std::fmt::Display| error.to_string();
     let (encoding, name) = match hides_formula(&item.key) || hides_formula(&item.value) {
@@ -61,7 +63,7 @@ pub fn write(out: &mut Vec<u8>, item: &v1::Item) -> Result<bool, String> {
     Ok(row.iter().all(|cell| cell.chars().count() <= CELL_MAX))
 }
 
-/// Where the columns are.
+/// The column layout, derived from the header row.
 struct Columns {
     key: usize,
     value: usize,
@@ -69,15 +71,15 @@ struct Columns {
     ttl_ms: Option<usize>,
     expires: Option<usize>,
     count: usize,
-    /// The encoding of rows that name none.
+    /// Encoding for rows that do not specify one.
     unnamed: Encoding,
-    /// Whether a space follows each separator of the first line, and so belongs to no cell.
+    /// Whether a space follows every separator in the header. Such spaces are then treated as padding.
     is_padded: bool,
-    /// The same of a space before each separator.
+    /// Whether a space precedes every separator in the header. Such spaces are then treated as padding.
     is_padded_before: bool,
 }
 
-/// What spreadsheets call the row of a sum.
+/// Labels that spreadsheets use for a totals row.
 const TOTALS: [&str; 12] = [
     "total",
     "totals",
@@ -93,7 +95,7 @@ const TOTALS: [&str; 12] = [
     "suma",
 ];
 
-/// What a row seems to be if it is not a key with its value.
+/// Describes a row that appears to be something other than a key-value pair.
 fn other_kind_of_row(key: &str, value: &str, follows_gap: bool) -> Option<&'static str> {
     let key = key.trim_matches(|it: char| it.is_whitespace() || ":\u{feff}".contains(it)).to_lowercase();
     let mut words = key.split_whitespace();
@@ -106,20 +108,20 @@ fn other_kind_of_row(key: &str, value: &str, follows_gap: bool) -> Option<&'stat
     }
 }
 
-/// Reads a whole number, also as a spreadsheet writes it: `600.0`, `6E+05`.
+/// Parses a whole number, including spreadsheet notations such as `600.0` and `6E+05`.
 fn whole_number(text: &str) -> Option<u64> {
     let exact = |number: &f64| number.fract() == 0.0 && (0.0..1e15).contains(number);
     text.parse().ok().or_else(|| format!("{:.0}", text.parse().ok().filter(exact)?).parse().ok())
 }
 
 impl Columns {
-    /// `follows_gap`: whether the row before is empty.
+    /// Parses a row. `follows_gap` indicates whether the previous row was empty.
     fn entry(&self, line: u64, row: &csv::ByteRecord, follows_gap: bool) -> Result<Entry, String> {
         let cells: Result<Vec<&str>, _> = row.iter().map(std::str::from_utf8).collect();
-        let mut cells = cells.map_err(|_| "it is not in UTF-8: save the file as CSV in UTF-8")?;
+        let mut cells = cells.map_err(|_| "the row is not valid UTF-8: save the file as CSV in UTF-8")?;
         for cell in cells.iter_mut().skip(1).filter(|_| self.is_padded) {
             if cell.starts_with(' ') && cell.trim_start_matches(' ').starts_with('"') {
-                return Err("a space stands between a separator and a quote: remove it".into());
+                return Err("unexpected space between a separator and a quote: remove it".into());
             }
             *cell = cell.trim_start_matches(' ');
         }
@@ -135,19 +137,19 @@ impl Columns {
         }
         if cells.len() <= self.key.max(self.value) || cells.iter().skip(self.count).any(|cell| !cell.is_empty()) {
             return Err(format!(
-                "it has {} cells, and the first line {}: a cell with a separator or a quote in it needs quotes",
+                "the row has {} cells, but the header has {}: quote any cell that contains a separator or a quote",
                 cells.len(),
                 self.count
             ));
         }
         let optional = |at: Option<usize>| cells.get(at?).map(|cell| cell.trim()).filter(|cell| !cell.is_empty());
         let named = optional(self.encoding).map(str::to_lowercase).filter(|name| name != "encoding");
-        // Each row of an export names its encoding.
+        // Every exported row specifies its encoding, so this heuristic never rejects one.
         if let Some(kind) =
             other_kind_of_row(cells[self.key], cells[self.value], follows_gap).filter(|_| named.is_none())
         {
             return Err(format!(
-                "the row '{}' looks like {kind}: delete it. If it is a key, write utf8 for it into a column named encoding",
+                "the row '{}' looks like {kind}: delete it. If it is a key, enter utf8 for this row in a column named encoding",
                 cells[self.key].trim_start_matches('\u{feff}').escape_debug()
             ));
         }
@@ -155,14 +157,14 @@ impl Columns {
             None => self.unnamed,
             Some("utf8" | "utf-8" | "text") => Encoding::Utf8,
             Some("base64") => Encoding::Base64,
-            Some(other) => return Err(format!("the encoding is '{other}': utf8 or base64")),
+            Some(other) => return Err(format!("unknown encoding '{other}': expected utf8 or base64")),
         };
         let bytes = |at: usize, what| {
-            encoding.read(unguard(cells[at])).map_err(|_| format!("the {what} is not base64, which its encoding says"))
+            encoding.read(unguard(cells[at])).map_err(|_| format!("the encoding is base64, but the {what} is not valid base64"))
         };
         let ttl_ms = optional(self.ttl_ms)
-            .map(|ms| whole_number(ms).ok_or_else(|| format!("ttl_ms is '{ms}', a whole number is wanted")));
-        // As in the API, 0 means none.
+            .map(|ms| whole_number(ms).ok_or_else(|| format!("invalid ttl_ms '{ms}': expected a whole number")));
+        // As in the API, 0 means no expiry.
         let expires = optional(self.expires).filter(|text| *text != "0");
         let expires = expires.map(|text| time::parse(text).map_err(|error| format!("expires: {error}")));
         Ok(Entry {
@@ -176,31 +178,31 @@ impl Columns {
     }
 }
 
-/// What in the first line would make rows be read otherwise than they are meant.
+/// Describes a problem in the header that would cause rows to be misread, if there is one.
 fn doubtful(names: &csv::ByteRecord) -> Option<String> {
     const KNOWN: [&str; 5] = ["key", "value", "encoding", "ttl_ms", "expires"];
     let names: Vec<String> = names.iter().map(|name| String::from_utf8_lossy(name).trim().to_lowercase()).collect();
     names.iter().enumerate().find_map(|(at, name)| match KNOWN.contains(&&**name) {
-        true => names[..at].contains(name).then(|| format!("there are two columns '{name}'")),
+        true => names[..at].contains(name).then(|| format!("there are two columns named '{name}'")),
         false => (name.starts_with("ttl") || name.starts_with("expir"))
-            .then(|| format!("the column '{name}' is not known: call it ttl_ms or expires")),
+            .then(|| format!("unknown column '{name}': rename it to ttl_ms or expires")),
     })
 }
 
-/// Follows the quotes that pass: the library reads a cell whose quote is never closed to the end of the file, without an error. Nor does it
-/// count the empty lines that it skips.
+/// A reader that tracks quotes and line numbers. The `csv` crate silently reads a cell with an unclosed quote to the
+/// end of the file, and does not count the empty lines that it skips.
 struct Quotes<R> {
     input: R,
     delimiter: u8,
     is_open: bool,
-    /// Whether a quote would open a cell here, or be the second of two.
+    /// Whether a quote at this position would open a cell or complete an escaped quote.
     may_open: bool,
-    /// The present line, and the byte before.
+    /// The current line number.
     line: u64,
     previous: u8,
-    /// Line ends since the last byte of a row; `None`: this is within a row.
+    /// Number of line breaks since the last byte of a row, or `None` inside a row.
     ends: Option<u64>,
-    /// For each row that has passed and is not read yet: its first line, and whether an empty line stands before it.
+    /// For each row that is buffered but not yet parsed, its first line and whether an empty line precedes it.
     rows: VecDeque<(u64, bool)>,
 }
 
@@ -226,7 +228,7 @@ impl<R: std::io::Read> std::io::Read for Quotes<R> {
 
 pub(super) fn read<'a>(mut input: impl BufRead + 'a, unnamed: Encoding) -> Result<Entries<'a>, (u64, String)> {
     let unreadable = |error: &dyn std::fmt::Display| (1, error.to_string());
-    // Excel's line that names the separator.
+    // Skip Excel's `sep=` line, which declares the separator.
     let skipped = u64::from(input.fill_buf().map_err(|error| unreadable(&error))?.starts_with(b"sep="));
     if skipped > 0 {
         input.skip_until(b'\n').map_err(|error| unreadable(&error))?;
@@ -248,7 +250,7 @@ pub(super) fn read<'a>(mut input: impl BufRead + 'a, unnamed: Encoding) -> Resul
     let (Some(key), Some(value)) = (find("key"), find("value")) else {
         return Err((
             1 + skipped,
-            "the first line has to name the columns, key and value among them: delete a title above them. JSON lines begin with {".into(),
+            "the first line must name the columns, including key and value: delete any title above the header. JSON lines must start with {".into(),
         ));
     };
     if let Some(why) = doubtful(&names) {
@@ -279,7 +281,7 @@ pub(super) fn read<'a>(mut input: impl BufRead + 'a, unnamed: Encoding) -> Resul
             }
             let (begins, is_after_empty_line) = reader.get_mut().rows.pop_front().unwrap_or((line + 1, false));
             (line, follows_gap) = (begins, follows_gap || is_after_empty_line);
-            // A key of spaces would have its apostrophe.
+            // Skip blank rows. An exported key that consists of spaces would have a leading apostrophe.
             if !row.as_slice().trim_ascii().is_empty() {
                 return Some(columns.entry(line, &row, std::mem::take(&mut follows_gap)).map_err(|why| (line, why)));
             }
@@ -340,12 +342,12 @@ mod tests {
             (b"key,value\r\na,1\r\nb,\"x\ny\"\r\nc,1,5\r\n", 5, "3 cells"),
             (b"key,value\na,gr\xfcn\n", 2, "UTF-8"),
             (b"key,value\na,12\" pipe\nb,\"x\"\"", 3, "never closed"),
-            (b"key,value,TTL\n", 1, "call it ttl_ms"),
+            (b"key,value,TTL\n", 1, "rename it to ttl_ms"),
             (b"key,value,value\n", 1, "two columns"),
-            (b"key, value\na, \"1\"\n", 2, "a space stands"),
+            (b"key, value\na, \"1\"\n", 2, "unexpected space"),
             (b"key,value\r\na,1\r\n\r\n\r\nSection,\r\n", 5, "a title or a note"),
             (b"key,value\ra,\"1\r\r2\"\r\rSection\r", 6, "only one cell"),
-            (b"Prices\nkey,value\n", 1, "delete a title"),
+            (b"Prices\nkey,value\n", 1, "delete any title"),
             (b"key,value\na,1\nGrand Total:,1\n", 3, "'Grand Total:' looks like a total"),
             (b"key,value,encoding\na,1,\n\xef\xbb\xbfkey,value,encoding\n", 3, "a repeated header"),
             (b"key,value\na,\n,\nAs of May,\n", 4, "a title or a note"),

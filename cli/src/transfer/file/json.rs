@@ -1,4 +1,4 @@
-//! JSON lines: one item a line, as the REST API has it, with the encoding of its byte strings.
+//! The JSON lines format. Each line holds one item as in the REST API, plus the encoding of its byte strings.
 
 use super::{Entries, Entry, encoding_of};
 use mareedb_api::rest::{Decimal, Encoding, Item, OnExpiry};
@@ -7,9 +7,9 @@ use serde::de::IgnoredAny;
 use serde::{Deserialize, Serialize};
 use std::io::BufRead;
 
-const UNNAMED: &str = "it is an item of the API, which does not say its encoding: give --encoding base64 or utf8";
+const UNNAMED: &str = "the line is an API item, which does not specify its encoding: use --encoding base64 or utf8";
 
-/// Adds the line of an item.
+/// Appends the line for an item.
 pub fn write(out: &mut Vec<u8>, item: &v1::Item) -> Result<(), String> {
     #[derive(Serialize)]
     struct Written {
@@ -24,7 +24,8 @@ pub fn write(out: &mut Vec<u8>, item: &v1::Item) -> Result<(), String> {
     Ok(())
 }
 
-/// A line. A misspelt field is an error: else a key that is to end would stay.
+/// An input line. Unknown fields are rejected, because a misspelt TTL field would otherwise create a key that never
+/// expires.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 struct Line {
@@ -46,16 +47,16 @@ struct Line {
 
 fn entry(line: u64, text: &[u8], unnamed: Option<Encoding>) -> Result<Entry, String> {
     if text.starts_with(b"[") {
-        return Err("it is a JSON array, and one object a line is wanted: jq -c '.[]' makes that".into());
+        return Err("expected one object per line, but found a JSON array: convert it with jq -c '.[]'".into());
     }
     let read: Line = serde_json::from_slice(text).map_err(|error| {
         let why = error.to_string();
         let why = why.rsplit_once(" at line ").map_or(&*why, |(why, _)| why);
-        format!("{why}, at column {}; a line is like {{\"key\": \"a\", \"value\": \"1\"}}", error.column())
+        format!("{why}, at column {}; expected a line such as {{\"key\": \"a\", \"value\": \"1\"}}", error.column())
     })?;
     let encoding = match (read.encoding, read.mod_revision) {
-        (Some(name), _) => name.parse().map_err(|_| format!("the encoding is '{name}': utf8 or base64"))?,
-        // Text such as "user" is base64, too.
+        (Some(name), _) => name.parse().map_err(|_| format!("unknown encoding '{name}': expected utf8 or base64"))?,
+        // The encoding cannot be guessed, because text such as "user" is also valid base64.
         (None, Some(_)) => unnamed.ok_or(UNNAMED)?,
         (None, None) => unnamed.unwrap_or(Encoding::Utf8),
     };
@@ -66,20 +67,20 @@ fn entry(line: u64, text: &[u8], unnamed: Option<Encoding>) -> Result<Entry, Str
         let value = put.value.map(|value| bytes(&value, "on_expiry.value")).transpose()?;
         Ok::<_, String>(v1::OnExpiry { key: bytes(&put.key, "on_expiry.key")?, value })
     });
-    // As in the API, 0 means none.
+    // As in the API, 0 means unset.
     let given = |number: Option<Decimal>| number.map(|it| it.0).filter(|it| *it != 0);
     Ok(Entry {
         line,
         key: bytes(&read.key, "the key")?,
         value: bytes(&read.value, "the value")?,
         ttl_ms: given(read.ttl_ms),
-        // A lease that has ended tells no time.
+        // An expired lease has no expiry time, so treat its key as expired.
         expires_unix_ms: given(read.expires_unix_ms).or(given(read.lease).map(|_| 0)),
         on_expiry: on_expiry.transpose()?,
     })
 }
 
-/// `unnamed`: the encoding of lines that name none.
+/// Parses JSON lines. `default_encoding` applies to lines that do not specify an encoding.
 pub(super) fn read<'a>(input: impl BufRead + 'a, unnamed: Option<Encoding>) -> Entries<'a> {
     Box::new((1..).zip(input.split(b'\n')).filter_map(move |(line, text)| {
         let read = match &text {

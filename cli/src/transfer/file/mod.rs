@@ -1,4 +1,5 @@
-//! The files of `export` and `import`. Nothing here needs the rest of the command line client, so that a fuzz target can include it.
+//! File formats of `export` and `import`. This module is independent of the rest of the CLI, so that a fuzz target can
+//! include it.
 
 pub mod csv;
 pub mod json;
@@ -8,10 +9,10 @@ use mareedb_api::rest::Encoding;
 use mareedb_api::v1;
 use std::io::BufRead;
 
-/// A key as a file has it.
+/// A key-value pair read from a file.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Entry {
-    /// The line that it begins in.
+    /// The line on which the entry starts.
     pub line: u64,
     pub key: Bytes,
     pub value: Bytes,
@@ -20,10 +21,10 @@ pub struct Entry {
     pub on_expiry: Option<v1::OnExpiry>,
 }
 
-/// Entries, or the line in which a file is wrong, and how.
+/// An iterator over a file's entries. An error consists of a line number and a message.
 pub type Entries<'a> = Box<dyn Iterator<Item = Result<Entry, (u64, String)>> + 'a>;
 
-/// Text where all of an item is text that people can edit, else base64.
+/// Chooses UTF-8 if the entire item is editable text, and base64 otherwise.
 fn encoding_of(item: &v1::Item) -> (Encoding, &'static str) {
     let is_text = |bytes: &Bytes| {
         std::str::from_utf8(bytes).is_ok_and(|text| !text.chars().any(|it| it.is_control() && !"\n\t".contains(it)))
@@ -35,7 +36,8 @@ fn encoding_of(item: &v1::Item) -> (Encoding, &'static str) {
     }
 }
 
-/// The entries of a file. Without `is_csv` its first character decides. `unnamed`: the encoding of entries that name none.
+/// Parses the entries of a file. If `is_csv` is `None`, the first character determines the format. `default_encoding`
+/// applies to entries that do not specify an encoding.
 pub fn read<'a>(
     mut input: impl BufRead + 'a,
     is_csv: Option<bool>,
@@ -48,7 +50,7 @@ pub fn read<'a>(
             return Err((1, "the file is in UTF-16: save it as UTF-8".into()));
         }
         [b'P', b'K', 3, 4, ..] => {
-            return Err((1, "it is a workbook or an archive: save it as CSV in UTF-8".into()));
+            return Err((1, "the file is a workbook or an archive: save it as CSV in UTF-8".into()));
         }
         [0x1f, 0x8b, ..]
         | [0x28, 0xb5, 0x2f, 0xfd, ..]
@@ -56,12 +58,12 @@ pub fn read<'a>(
         | [b'B', b'Z', b'h', b'1'..=b'9', b'1', b'A', b'Y', ..] => {
             return Err((
                 1,
-                "it is compressed: unpack it, for example with gunzip -c FILE | maree-db-cli import -".into(),
+                "the file is compressed: unpack it, for example with gunzip -c FILE | maree-db-cli import -".into(),
             ));
         }
-        [0xd0, 0xcf, 0x11, 0xe0, ..] => return Err((1, "it is a workbook: save it as CSV in UTF-8".into())),
+        [0xd0, 0xcf, 0x11, 0xe0, ..] => return Err((1, "the file is a workbook: save it as CSV in UTF-8".into())),
         start if start.starts_with(b"MAREEBAK") => {
-            return Err((1, "it is a backup: maree-db-cli restore or backup cat reads it".into()));
+            return Err((1, "the file is a backup: use maree-db-cli restore or backup cat".into()));
         }
         start if start.starts_with(mark) => input.consume(mark.len()),
         _ => {}

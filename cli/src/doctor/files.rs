@@ -1,4 +1,4 @@
-//! Checks the data directory: whose it is, how much room there is, how fast writes are durable.
+//! Checks the data directory: ownership, free space and the latency of durable writes.
 
 use super::finding::{Finding, Severity};
 use super::machine::{Machine, user_name};
@@ -11,27 +11,27 @@ use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-/// How long writes are timed, and how many at most.
+/// The write benchmark stops after this time or after `WRITES_MAX` writes.
 const WRITES_LIMIT: Duration = Duration::from_millis(1_800);
 const WRITES_MAX: usize = 1_000;
 const WRITE_BYTES: usize = 4 << 10;
-/// The writes go round in a file of this size.
+/// Size of the benchmark file. Writes wrap around at its end.
 const FILE_BYTES: usize = 1 << 20;
-/// A log write that takes longer is slow (docs/metrics.md has the alert).
+/// Latency at which a log write counts as slow (see the alert in docs/metrics.md).
 const SLOW: Duration = Duration::from_millis(50);
-/// Less free space is to be acted upon.
+/// Free space, in bytes, below which the check warns.
 const SPACE_GOOD: u64 = 2_000_000_000;
 
-const MORE_SPACE: &str = "Grow the volume, or delete files outside of the data directory, never in it";
+const MORE_SPACE: &str = "Grow the volume, or delete files outside the data directory. Never delete files inside it";
 
-/// Directories and files that a node makes in its data directory.
+/// Directories and files that a node creates in its data directory.
 const OF_NODE: [&str; 3] = ["LOCK", "log", "state"];
 
 fn chown(user: Uid, dir: &Path) -> String {
     format!("chown -R {}: {}", user_name(user), dir.display())
 }
 
-/// Checks that the data directory and what is in it belong to the node's user.
+/// Checks that the node's user owns the data directory and its contents.
 pub fn directory(machine: &Machine) -> Vec<Finding> {
     vec![directory_finding(machine.data_dir(), machine.user)]
 }
@@ -47,22 +47,22 @@ fn directory_finding(dir: &Path, node_user: Option<Uid>) -> Finding {
     };
     if !data.is_dir() {
         let remedy = "Move the file away, or set server.data_dir to a directory".into();
-        let why = "The node does not start.";
+        let why = "The node cannot start.";
         return finding(Severity::Bad, format!("{name} is a file"), why, remedy);
     }
     let (owner, me) = (Uid::from_raw(data.uid()), geteuid());
     if node_user.is_none() && owner != me && !me.is_root() {
         let (owner, me) = (user_name(owner), user_name(me));
-        let what = format!("{name} belongs to {owner}, you are {me}");
-        let why = "A node that you start yourself can neither read nor write there.";
-        let remedy = format!("Start it as {owner}, and ask as that user: sudo -u {owner} maree-db-cli doctor");
+        let what = format!("{name} is owned by {owner}, but you are {me}");
+        let why = "A node started under your user cannot read or write this directory.";
+        let remedy = format!("Start the node as {owner}, and run the checks as that user: sudo -u {owner} maree-db-cli doctor");
         return finding(Severity::Warn, what, why, remedy);
     }
-    // Where neither a node nor a unit tells, the node is the directory's owner.
+    // Without a running node or a systemd unit, assume that the node runs as the directory's owner.
     let user = node_user.unwrap_or(owner);
     if owner != user && !user.is_root() {
-        let what = format!("{name} belongs to {}, the node runs as {}", user_name(owner), user_name(user));
-        return finding(Severity::Bad, what, "It can neither read nor write there.", chown(user, dir));
+        let what = format!("{name} is owned by {}, but the node runs as {}", user_name(owner), user_name(user));
+        return finding(Severity::Bad, what, "The node cannot read or write this directory.", chown(user, dir));
     }
     let strange = OF_NODE.iter().map(|part| dir.join(part)).find_map(|part| {
         let inside = fs::read_dir(&part).into_iter().flatten().flatten();
@@ -71,49 +71,49 @@ fn directory_finding(dir: &Path, node_user: Option<Uid>) -> Finding {
     });
     match strange {
         Some(path) if !user.is_root() => {
-            let what = format!("{} belongs to another user than {}", path.display(), user_name(user));
-            let why = "Somebody else has started the node once, root mostly. It cannot read and write its files.";
+            let what = format!("{} is not owned by {}", path.display(), user_name(user));
+            let why = "The node was once started as another user, probably root. It cannot read or write its files.";
             finding(Severity::Bad, what, why, chown(user, dir))
         }
-        _ => Finding::ok("data directory", format!("{name} belongs to {}", user_name(user))),
+        _ => Finding::ok("data directory", format!("{name} is owned by {}", user_name(user))),
     }
 }
 
-/// A directory that the first start makes.
+/// Checks that the node can create a missing data directory on its first start.
 fn missing(dir: &Path, node_user: Option<Uid>) -> Finding {
     let name = dir.display();
     let above = existing(dir);
     let me = geteuid();
-    // What another user may do there is not known from here.
+    // This process cannot test another user's permissions, so assume that they are sufficient.
     let may =
         node_user.is_some_and(|user| user != me) || eaccess(&above, AccessFlags::W_OK | AccessFlags::X_OK).is_ok();
     if may {
-        return Finding::ok("data directory", format!("{name} will be made at the first start"));
+        return Finding::ok("data directory", format!("{name} will be created on the first start"));
     }
-    let what = format!("{name} is not there, and {} may not make it in {}", user_name(me), above.display());
+    let what = format!("{name} does not exist, and {} has no permission to create it in {}", user_name(me), above.display());
     let remedy = format!("mkdir -p {name} && {}", chown(me, dir));
-    Finding::new("data directory", Severity::Bad, what, "The node does not start.", remedy)
+    Finding::new("data directory", Severity::Bad, what, "The node cannot start.", remedy)
 }
 
-/// The directory, or the one above it that exists: it is on the same file system, unless that is mounted later.
+/// Returns `dir` or its nearest existing ancestor, which is on the same file system unless one is mounted later.
 fn existing(dir: &Path) -> PathBuf {
     let found = dir.ancestors().find(|dir| dir.is_dir());
     found.unwrap_or(Path::new("/")).to_owned()
 }
 
-/// Checks the free space for who is not root.
+/// Checks the disk space that is available to unprivileged users.
 pub fn space(machine: &Machine) -> Vec<Finding> {
     let dir = existing(machine.data_dir());
     let storage = &machine.config.storage;
-    // What the log takes; a node that has its files needs room for growth only.
+    // This is the size of the log. A node whose files already exist only needs space to grow.
     let needed = storage.log_retain_bytes + 4 * storage.segment_bytes;
     vec![match statvfs(&dir) {
         Ok(found) if found.flags().contains(FsFlags::ST_RDONLY) => Finding::new(
             "disk space",
             Severity::Bad,
             format!("{} is mounted read-only", dir.display()),
-            "The node can write nothing. After errors of a disk the kernel does this by itself.",
-            "dmesg | tail. After errors unmount it, and run fsck. Else: mount -o remount,rw ".to_owned()
+            "The node cannot write. The kernel remounts a file system read-only after disk errors.",
+            "Check dmesg | tail. If it shows errors, unmount the volume and run fsck. Otherwise: mount -o remount,rw ".to_owned()
                 + &dir.display().to_string(),
         ),
         Ok(found) => space_finding(found.blocks_available() * found.fragment_size(), needed, &dir),
@@ -130,14 +130,14 @@ fn space_finding(free: u64, needed: u64, dir: &Path) -> Finding {
         return Finding::ok("disk space", what);
     }
     let (level, why) = if free < needed {
-        (Severity::Bad, "The log has no room: the node acknowledges no writes.")
+        (Severity::Bad, "There is not enough space for the log, so the node cannot acknowledge writes.")
     } else {
-        (Severity::Warn, "On a full disk the node acknowledges no writes.")
+        (Severity::Warn, "The node cannot acknowledge writes when the disk is full.")
     };
     Finding::new("disk space", level, what, why, MORE_SPACE)
 }
 
-/// Times durable writes in a file without a name, which is gone with this process, however that ends.
+/// Measures the latency of durable writes. The file is unnamed, so it disappears however this process exits.
 pub fn disk_speed(machine: &Machine) -> Vec<Finding> {
     let dir = existing(machine.data_dir());
     let stalls = Duration::from_millis(machine.config.storage.stall_limit_ms);
@@ -147,25 +147,25 @@ pub fn disk_speed(machine: &Machine) -> Vec<Finding> {
     }]
 }
 
-/// Why a directory could not be looked at, or written to.
+/// Returns the finding for a directory that could not be inspected or written to.
 fn not_seen(check: &'static str, dir: &Path, error: &io::Error) -> Finding {
     let what = format!("{}: {error}", dir.display());
     match error.kind() {
-        // As root, too, where a container or a file system of another machine says so.
+        // Even root can be denied access in a container or on a network file system.
         ErrorKind::PermissionDenied if geteuid().is_root() => {
-            Finding::new(check, Severity::Unknown, what, "", "Ask as the node's user")
+            Finding::new(check, Severity::Unknown, what, "", "Run this command as the node's user")
         }
         ErrorKind::PermissionDenied => {
-            let remedy = "Ask as root, or as the node's user: sudo maree-db-cli doctor";
+            let remedy = "Run as root or as the node's user: sudo maree-db-cli doctor";
             Finding::new(check, Severity::Unknown, what, "", remedy)
         }
         ErrorKind::StorageFull | ErrorKind::QuotaExceeded => {
-            let why = "On a full disk the node acknowledges no writes.";
+            let why = "The node cannot acknowledge writes when the disk is full.";
             Finding::new(check, Severity::Bad, what, why, MORE_SPACE)
         }
         _ => {
-            let why = "The node meets the same error.";
-            let remedy = "dmesg | tail shows errors of disks";
+            let why = "The node will get the same error.";
+            let remedy = "Check for disk errors: dmesg | tail";
             Finding::new(check, Severity::Bad, what, why, remedy)
         }
     }
@@ -174,7 +174,7 @@ fn not_seen(check: &'static str, dir: &Path, error: &io::Error) -> Finding {
 fn time_writes(dir: &Path) -> io::Result<Vec<Duration>> {
     let began = Instant::now();
     let mut file = tempfile::tempfile_in(dir)?;
-    // Written before, as the node's log is: then a write changes nothing but its data.
+    // Pre-fill the file, as the node does with its log, so that the timed writes change only data.
     file.write_all(&vec![1; FILE_BYTES])?;
     file.sync_all()?;
     let block = vec![2; WRITE_BYTES];
@@ -199,7 +199,7 @@ fn speed_finding(mut times: Vec<Duration>, stalls: Duration) -> Finding {
     };
     let (p50, p99) = (share(50), share(99));
     let what = format!(
-        "{} durable writes of 4 KiB: half took at most {} us, 99 % at most {} us",
+        "{} durable writes of 4 KiB: p50 {} us, p99 {} us",
         times.len(),
         p50.as_micros(),
         p99.as_micros()
@@ -211,8 +211,8 @@ fn speed_finding(mut times: Vec<Duration>, stalls: Duration) -> Finding {
     } else {
         return Finding::ok("disk speed", what);
     };
-    let why = "Each write of a client waits for the disks of a quorum.";
-    let remedy = "iostat -x 1 shows who else uses the disk; set server.data_dir to a faster one";
+    let why = "Every client write waits for the disks of a quorum.";
+    let remedy = "Check for other load on the disk with iostat -x 1, or set server.data_dir to a faster disk";
     Finding::new("disk speed", level, what, why, remedy)
 }
 
@@ -226,7 +226,7 @@ mod tests {
         let began = Instant::now();
         let times = time_writes(dir.path()).unwrap();
         assert!(!times.is_empty() && times.len() <= WRITES_MAX);
-        assert!(began.elapsed() < Duration::from_secs(30), "for busy machines");
+        assert!(began.elapsed() < Duration::from_secs(30), "too slow, even for a busy machine");
         assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 0);
     }
 
@@ -238,7 +238,7 @@ mod tests {
         times.extend([ms(60), ms(70)]);
         let slow = speed_finding(times, stalls);
         assert_eq!(slow.level, Severity::Warn);
-        assert!(slow.what.contains("at most 1000 us, 99 % at most 60000 us"), "{slow:?}");
+        assert!(slow.what.contains("p50 1000 us, p99 60000 us"), "{slow:?}");
         assert_eq!(speed_finding(vec![ms(1); 100], stalls).level, Severity::Ok);
         assert_eq!(speed_finding(vec![ms(600)], stalls).level, Severity::Bad);
     }
@@ -268,7 +268,7 @@ mod tests {
     fn a_directory_of_another_user_is_named_with_the_remedy() {
         let dir = tempfile::tempdir().unwrap();
         let (data, me) = (dir.path().join("data"), geteuid());
-        assert_eq!(directory_finding(&data, Some(me)).level, Severity::Ok, "not made yet");
+        assert_eq!(directory_finding(&data, Some(me)).level, Severity::Ok, "not created yet");
         fs::create_dir_all(data.join("log")).unwrap();
         assert_eq!(directory_finding(&data, Some(me)).level, Severity::Ok);
         let other = Uid::from_raw(me.as_raw() + 4_711);
@@ -277,10 +277,10 @@ mod tests {
         let remedy = format!("chown -R {other}: {}", data.display());
         assert_eq!(finding.remedy, remedy);
         if me.is_root() {
-            // As after a start by root: the directory is right, a file in it is not.
+            // Simulate an earlier start as root: the directory has the correct owner, but an entry in it does not.
             std::os::unix::fs::chown(&data, Some(other.as_raw()), None).unwrap();
             let finding = directory_finding(&data, Some(other));
-            assert!(finding.what.contains("data/log belongs to another"), "{finding:?}");
+            assert!(finding.what.contains("data/log is not owned by"), "{finding:?}");
         }
         let file = dir.path().join("file");
         fs::write(&file, "").unwrap();

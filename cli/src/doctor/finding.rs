@@ -1,25 +1,25 @@
-//! What the doctor finds: each with what, why it matters, and what to do.
+//! The results of `doctor`. Each finding has a description, an impact and a remedy.
 
 use serde::Serialize;
 
-/// How bad a finding is.
+/// The severity of a finding.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Severity {
-    /// Nothing is wrong.
+    /// The check passed.
     Ok,
-    /// It could not be checked.
+    /// The check could not be performed.
     Unknown,
-    /// Good to know; nobody has to act.
+    /// The finding is informational and needs no action.
     Note,
-    /// A node works, and somebody has to act.
+    /// The node works, but an operator needs to act.
     Warn,
-    /// A node does not start, or does not work.
+    /// The node cannot start or does not work.
     Bad,
 }
 
 impl Severity {
-    /// The word that is shown.
+    /// Returns the label used in the text report.
     pub fn as_str(self) -> &'static str {
         match self {
             Severity::Ok => "ok",
@@ -36,23 +36,23 @@ impl Severity {
 pub struct Finding {
     /// Name of the check.
     pub check: &'static str,
-    /// How bad it is.
+    /// Severity of the finding.
     pub level: Severity,
-    /// What was found.
+    /// Description of the finding.
     pub what: String,
-    /// Why it matters; empty when nothing is wrong.
+    /// Impact of the problem. Empty if the check passed.
     pub why: String,
-    /// A command or a setting; empty when there is nothing to do.
+    /// Command or setting that fixes the problem. Empty if no action is needed.
     pub remedy: String,
 }
 
 impl Finding {
-    /// Nothing is wrong.
+    /// Creates a finding for a check that passed.
     pub fn ok(check: &'static str, what: impl Into<String>) -> Finding {
         Finding::new(check, Severity::Ok, what, "", "")
     }
 
-    /// Something is to be told.
+    /// Creates a finding with an impact and a remedy.
     pub fn new(
         check: &'static str,
         level: Severity,
@@ -64,25 +64,25 @@ impl Finding {
     }
 }
 
-/// All findings.
+/// The findings of all checks.
 #[derive(Debug, Serialize)]
 pub struct Report {
-    /// 1; raised when a field changes its meaning.
+    /// Version of the JSON schema, currently 1. It is incremented when a field changes its meaning.
     pub schema_version: u32,
-    /// Whether there is nothing to do: no finding is `warn` or `bad`.
+    /// Whether no action is needed, that is, no finding is `warn` or `bad`.
     pub is_well: bool,
     /// The findings, in the order of the checks.
     pub findings: Vec<Finding>,
 }
 
 impl Report {
-    /// The report of these findings.
+    /// Creates a report from `findings`.
     pub fn new(findings: Vec<Finding>) -> Report {
         let is_problem = |finding: &Finding| matches!(finding.level, Severity::Warn | Severity::Bad);
         Report { schema_version: 1, is_well: !findings.iter().any(is_problem), findings }
     }
 
-    /// The report for people, in whole lines.
+    /// Formats the report as human-readable, newline-terminated text.
     pub fn text(&self) -> String {
         let mut out = String::new();
         for finding in &self.findings {
@@ -95,9 +95,9 @@ impl Report {
             }
         }
         out.push_str(if self.is_well {
-            "Nothing is wrong.\n"
+            "No problems found.\n"
         } else {
-            "Something is wrong: below each finding stand what it means and what to do.\n"
+            "Problems found. The impact and the remedy are listed below each finding.\n"
         });
         out
     }

@@ -1,4 +1,4 @@
-//! What the checks know of this machine: the settings, the node if one runs, and the unit that starts it.
+//! Collects the input of the checks: the configuration, the running node (if any) and its systemd unit.
 
 use super::finding::{Finding, Severity};
 use super::process::{self, Silent};
@@ -15,52 +15,52 @@ use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::time::Duration;
 
-/// Time for one question to systemd or to a node.
+/// Timeout for one request to systemd or to a node.
 const LIMIT: Duration = Duration::from_secs(2);
 const UNIT: &str = "mareedb";
 
-/// What the checks know.
+/// The state of this machine, as input to the checks.
 #[derive(Clone, Default)]
 pub struct Machine {
-    /// The settings; the defaults where the file cannot be used.
+    /// The node's configuration, or the defaults if the file is unusable.
     pub config: Config,
-    /// Whether they are the node's.
+    /// Whether `config` was loaded from the node's file.
     pub is_configured: bool,
-    /// The node that runs here with these settings.
+    /// Status of the local node that runs with this configuration.
     pub node: Option<v1::NodeStatusResponse>,
-    /// Whether one answers here, and tells this user nothing.
+    /// Whether a local node responds but denies this user access to its status.
     pub is_refused: bool,
-    /// Whether one runs here that does not answer.
+    /// Whether a local node is running without responding.
     pub silent: Silent,
-    /// One of its processes, if it can be seen from here.
+    /// PID of one of the node's processes, if one is visible to this process.
     pub pid: Option<u32>,
-    /// The user that the node runs as; `None`: not known.
+    /// The user that the node runs as, if known.
     pub user: Option<Uid>,
-    /// The limits of the node, of its unit, or of this process.
+    /// Resource limits of the node, its systemd unit or this process, in order of preference.
     pub limits: Option<Limits>,
-    /// How nodes are asked.
+    /// TLS settings and credentials for requests to nodes.
     pub security: Security,
 }
 
 impl Machine {
-    /// Looks at the machine. The findings are those on the file.
+    /// Inspects the machine. Also returns the findings about the configuration file.
     pub async fn look(file: &Path, security: &Security) -> (Machine, Vec<Finding>) {
         let (config, findings) = match load(file).await {
             Some(Ok(config)) => {
-                let what = format!("{} has no fault", file.display());
+                let what = format!("{} is valid", file.display());
                 (config, vec![Finding::ok("configuration", what)])
             }
             Some(Err(problems)) => (Config::default(), of_problems(&problems)),
             None => {
-                let what = format!("{} cannot be read in time", file.display());
-                let why = "The node would not start, either.";
-                let remedy = "Look at the disk or the server that has the file: dmesg";
+                let what = format!("timed out reading {}", file.display());
+                let why = "The node cannot start without this file.";
+                let remedy = "Check the disk or file server that stores the file: dmesg";
                 let finding = Finding::new("configuration", Severity::Bad, what, why, remedy);
                 (Config::default(), vec![finding])
             }
         };
         let is_configured = findings.iter().all(|finding| finding.level == Severity::Ok);
-        // Without its settings nobody knows where it listens.
+        // The node's address is unknown without its configuration.
         let answer = if is_configured { Some(node(&config, security).await) } else { None };
         let is_refused = matches!(&answer, Some(Err(Error::Api(error))) if matches!(error.code, ErrorCode::Unauthenticated | ErrorCode::PermissionDenied));
         let node = answer.and_then(Result::ok);
@@ -85,20 +85,20 @@ impl Machine {
         (machine, findings)
     }
 
-    /// The data directory.
+    /// Returns the data directory.
     pub fn data_dir(&self) -> &Path {
         Path::new(&self.config.server.data_dir)
     }
 }
 
-/// `None`: it cannot be read in time.
+/// Loads the configuration file. Returns `None` on a timeout.
 async fn load(file: &Path) -> Option<Result<Config, Problems>> {
     let path = file.to_owned();
     let read = tokio::task::spawn_blocking(move || mareedb_config::load(&path));
     tokio::time::timeout(LIMIT, read).await.ok()?.ok()
 }
 
-/// The settings, if they can be used.
+/// Returns the configuration if the file is readable and valid.
 pub async fn settings(file: &Path) -> Option<Config> {
     load(file).await?.ok()
 }
@@ -109,22 +109,22 @@ fn of_problems(problems: &Problems) -> Vec<Finding> {
         let one = Problems { file: problems.file.clone(), problems: vec![problem.clone()] };
         let (why, remedy) = if is_readable {
             (
-                "The node does not start. Directory, disk, ports and other nodes are not checked.",
-                "Correct the file, then: maree-db-server --check --config ".to_owned() + &problems.file,
+                "The node cannot start. The directory, disk, port and peer checks are skipped.",
+                "Fix the file, then run: maree-db-server --check --config ".to_owned() + &problems.file,
             )
         } else {
-            let mut remedy = "Name the node's file with --config FILE".to_owned();
+            let mut remedy = "Specify the node's configuration file with --config FILE".to_owned();
             if !geteuid().is_root() {
-                remedy.push_str(", or ask as root: sudo maree-db-cli doctor");
+                remedy.push_str(", or run as root: sudo maree-db-cli doctor");
             }
-            ("Directory, disk, ports and other nodes are not checked.", remedy)
+            ("The directory, disk, port and peer checks are skipped.", remedy)
         };
         Finding::new("configuration", Severity::Bad, one.to_string(), why, remedy)
     };
     problems.problems.iter().map(finding).collect()
 }
 
-/// The node that answers where these settings let it listen.
+/// Requests the status of the node at the configured address.
 async fn node(config: &Config, security: &Security) -> Result<v1::NodeStatusResponse, Error> {
     let connection = Connection::secured(vec![node_endpoint(config)], LIMIT, security.clone());
     let asked = connection
@@ -132,7 +132,8 @@ async fn node(config: &Config, security: &Security) -> Result<v1::NodeStatusResp
     Ok(asked.await?.into_inner())
 }
 
-/// Whether a node has these settings' directory and port all the same. A disk that hangs is told by its own checks.
+/// Detects an unresponsive node that holds the configured data directory and port. A timeout is ignored, because the
+/// disk checks report a hung disk.
 async fn silent(config: &Config) -> Silent {
     let (dir, port) = (config.server.data_dir.clone(), config.cluster.consensus_port);
     let looking = tokio::task::spawn_blocking(move || process::silent(Path::new(&dir), port));
@@ -142,7 +143,8 @@ async fn silent(config: &Config) -> Silent {
     }
 }
 
-/// A daemon of the node that this process sees: it may run in a container, or behind a forwarded port.
+/// Returns the PID of one of the node's daemons. None may be visible if the node runs in a container or behind a
+/// forwarded port.
 fn local_pid(node: &v1::NodeStatusResponse) -> Option<u32> {
     let is_here = |daemon: &&v1::Daemon| {
         let name = fs::read_to_string(format!("/proc/{}/comm", daemon.pid));
@@ -151,7 +153,7 @@ fn local_pid(node: &v1::NodeStatusResponse) -> Option<u32> {
     node.daemons.iter().find(is_here).map(|daemon| daemon.pid)
 }
 
-/// Properties of the unit, if systemd has it.
+/// Returns the properties of the systemd unit, if it is loaded.
 fn unit() -> Option<String> {
     let asked = ["show", UNIT, "-p", "LoadState,User,LimitMEMLOCK,LimitNOFILE,TasksMax"];
     let said = program::output("systemctl", &asked, 10_000, LIMIT).ok()?;
@@ -159,12 +161,12 @@ fn unit() -> Option<String> {
     said.contains("LoadState=loaded").then_some(said)
 }
 
-/// The user to whom a file belongs.
+/// Returns the owner of a file.
 pub fn owner(path: &str) -> Option<Uid> {
     Some(Uid::from_raw(fs::metadata(path).ok()?.uid()))
 }
 
-/// A user's name, or its number.
+/// Returns the user's name, or the numeric UID if the name is unknown.
 pub fn user_name(user: Uid) -> String {
     let known = User::from_uid(user).ok().flatten();
     known.map_or_else(|| user.to_string(), |user| user.name)

@@ -1,6 +1,6 @@
-//! The command `doctor`: checks this machine for a node, before its first start or when it is in trouble.
+//! The `doctor` command, which checks a node's machine before the first start or during troubleshooting.
 //!
-//! Each check has a time limit, and those that cannot look say so: what hangs is often what is wrong.
+//! Every check has a timeout and reports when it cannot complete, because a hang often points to the problem.
 
 mod files;
 mod finding;
@@ -22,16 +22,16 @@ use mareedb_client::Security;
 use std::path::Path;
 use std::time::Duration;
 
-/// The name of a check, and what it does.
+/// The name of a check and the function that performs it.
 type Check = (&'static str, fn(&Machine) -> Vec<Finding>);
 
-/// Time for a check of this machine.
+/// Timeout for one local check.
 const LIMIT: Duration = Duration::from_secs(5);
 
-/// Checks this machine for the node of a configuration file, and prints the findings.
+/// Checks this machine for the node configured in `file`, and prints the findings.
 ///
 /// # Errors
-/// The output cannot be written.
+/// Returns an error if the output cannot be written.
 pub async fn run(file: &Path, endpoints: &[String], security: &Security, format: Format) -> Result<Exit, Failure> {
     let report = report(file, endpoints, security).await;
     let shown = match format {
@@ -44,10 +44,10 @@ pub async fn run(file: &Path, endpoints: &[String], security: &Security, format:
     }
 }
 
-/// The findings of all checks.
+/// Runs all checks and returns their findings.
 pub async fn report(file: &Path, endpoints: &[String], security: &Security) -> Report {
     let (machine, mut findings) = Machine::look(file, security).await;
-    // What only the settings tell is not guessed.
+    // These checks depend on the configuration, so they are skipped if it is unusable.
     let of_settings: [Check; 3] =
         [("data directory", files::directory), ("disk space", files::space), ("disk speed", files::disk_speed)];
     let of_system: [Check; 4] = [
@@ -72,7 +72,7 @@ pub async fn report(file: &Path, endpoints: &[String], security: &Security) -> R
         findings.extend(network::peers(&machine, members.unwrap_or_default()).await);
     }
     let refused = node::refused(own.as_ref());
-    // Then nobody else has told more.
+    // If no node returned a member list, the cluster check would only repeat this node's reasons.
     let is_alone = status.as_ref().is_none_or(|status| status.members.is_empty());
     let is_told = is_alone && !refused.is_empty();
     findings.extend(refused);
@@ -87,7 +87,7 @@ pub async fn report(file: &Path, endpoints: &[String], security: &Security) -> R
     Report::new(findings)
 }
 
-/// Runs a check for so long. One that hangs in the kernel goes on in its thread, which the end of the process ends.
+/// Runs a check with a timeout. A check that hangs in the kernel keeps its thread until the process exits.
 async fn limited(
     name: &'static str,
     machine: &Machine,
@@ -102,9 +102,9 @@ async fn limited(
         Err(_) => vec![Finding::new(
             name,
             Severity::Bad,
-            format!("not done after {} s", limit.as_secs()),
-            "A disk or a file system that does not answer holds up the node, too.",
-            "dmesg | tail shows errors of disks",
+            format!("timed out after {} s", limit.as_secs()),
+            "An unresponsive disk or file system also blocks the node.",
+            "Check for disk errors: dmesg | tail",
         )],
     }
 }

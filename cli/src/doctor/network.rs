@@ -1,4 +1,4 @@
-//! Checks what lies between this node and the others: ports, addresses, clocks, versions.
+//! Checks this node's ports, and the reachability, clocks and versions of its peers.
 
 use super::finding::{Finding, Severity};
 use super::machine::Machine;
@@ -18,10 +18,10 @@ use std::time::{Duration, Instant, SystemTime};
 use tokio::net::TcpStream;
 use tokio::task::JoinSet;
 
-/// Time for one other node.
+/// Timeout for probing one peer.
 pub const LIMIT: Duration = Duration::from_secs(3);
 
-/// Checks that both ports are free, or held by the node of these settings.
+/// Checks that both ports are free or held by the configured node.
 pub async fn ports(machine: &Machine) -> Vec<Finding> {
     let config = &machine.config;
     let Ok(host) = config.server.listen_addr.parse::<IpAddr>() else {
@@ -35,7 +35,7 @@ pub async fn ports(machine: &Machine) -> Vec<Finding> {
         [(config.server.rest_port, "server.rest_port"), (config.cluster.consensus_port, "cluster.consensus_port")]
     {
         let address = SocketAddr::new(host, port);
-        // As the node listens; let go at once.
+        // Bind the same address as the node, and release it immediately.
         let taken = TcpListener::bind(address).err();
         let is_silent = |pid| process::listens(pid, port) != Some(false);
         let is_ours = match (&taken, ours) {
@@ -50,8 +50,8 @@ pub async fn ports(machine: &Machine) -> Vec<Finding> {
             Some(_) if is_ours => Finding::ok("ports", format!("{address} is held by this node")),
             Some(error) if machine.silent == Silent::Hidden && error.kind() == ErrorKind::AddrInUse => {
                 let what = format!("{address} is held by this node or by another program");
-                let why = "Nothing answers there, and you may not look into the data directory.";
-                let remedy = "Ask as root: sudo maree-db-cli doctor";
+                let why = "The port does not respond, and you have no permission to read the data directory.";
+                let remedy = "Run as root: sudo maree-db-cli doctor";
                 Finding::new("ports", Severity::Unknown, what, why, remedy)
             }
             Some(error) => port_finding(address, setting, &error),
@@ -60,14 +60,14 @@ pub async fn ports(machine: &Machine) -> Vec<Finding> {
     findings
 }
 
-/// Whether the REST port is that of the node which answers gRPC.
+/// Returns whether the REST port belongs to the node that responded over gRPC.
 async fn is_rest_of(machine: &Machine, node: &v1::NodeStatusResponse) -> bool {
     let config = &machine.config;
     let endpoint = node_endpoint(config);
     let host = endpoint.rsplit_once(':').map_or("127.0.0.1", |(host, _)| host);
     let address = format!("{host}:{}", config.server.rest_port);
     let answer = http::get(&machine.security, &address, "/v1/node", LIMIT).await;
-    // It does not tell who it is, as this node would not.
+    // If this node requires authentication or TLS, a failed request is consistent with the port being its own.
     let is_guarded = node.security.as_ref().is_some_and(|it| it.auth_mode == "closed" || it.tls_mode == "required");
     if is_guarded && answer.is_err() {
         return true;
@@ -80,53 +80,53 @@ fn port_finding(address: SocketAddr, setting: &str, error: &std::io::Error) -> F
     let (what, remedy) = match error.kind() {
         ErrorKind::AddrInUse => (
             format!("another program listens on {address}"),
-            format!("ss -ltnp 'sport = :{}' shows which; stop it, or change {setting}", address.port()),
+            format!("Find it with ss -ltnp 'sport = :{}' and stop it, or change {setting}", address.port()),
         ),
         ErrorKind::AddrNotAvailable => (
-            format!("{} is no address of this machine", address.ip()),
-            "ip address shows what there is; correct server.listen_addr, or use 0.0.0.0".into(),
+            format!("{} is not an address of this machine", address.ip()),
+            "Set server.listen_addr to an address listed by 'ip address', or to 0.0.0.0".into(),
         ),
         ErrorKind::PermissionDenied => (
-            format!("you may not listen on {address}"),
-            format!("Set {setting} to a port from 1024 on, or grant the unit CAP_NET_BIND_SERVICE"),
+            format!("you have no permission to listen on {address}"),
+            format!("Set {setting} to 1024 or higher, or grant CAP_NET_BIND_SERVICE to the systemd unit"),
         ),
         _ => (format!("{address}: {error}"), format!("Check server.listen_addr and {setting}")),
     };
-    Finding::new("ports", Severity::Bad, what, "The node does not start.", remedy)
+    Finding::new("ports", Severity::Bad, what, "The node cannot start.", remedy)
 }
 
-/// Whether an address is this machine's, so that no other node is there.
+/// Returns whether `address` belongs to this machine rather than to a peer.
 fn is_local(address: SocketAddr) -> bool {
     UdpSocket::bind((address.ip(), 0)).is_ok()
 }
 
-/// What another node tells when it is called.
+/// The result of probing a peer.
 struct Called {
-    /// `host:port` as it was called.
+    /// The `host:port` that was probed.
     peer: String,
-    /// How long its clock is ahead of this machine's, in milliseconds, and by how much that may be wrong; `None`: it does not tell.
-    /// The error says why it cannot be reached.
+    /// The peer's clock offset (positive if it is ahead) and its error bound, in milliseconds. `Ok(None)` if the peer
+    /// does not report its time, and an error if it is unreachable.
     ahead: Result<Option<(f64, f64)>, Unreachable>,
 }
 
-/// Why a node cannot be reached.
+/// The reason that a peer is unreachable.
 #[derive(Debug, PartialEq, Eq)]
 enum Unreachable {
-    /// Its name has no address here.
+    /// The host name does not resolve.
     NoAddress,
-    /// Its machine answers, and no node listens.
+    /// The host is up, but refused the connection.
     Refused,
-    /// Nothing comes back.
+    /// The connection timed out or failed with another error.
     Silent(String),
 }
 
-/// Checks that the other nodes can be reached at their ports, and what their clocks say.
+/// Checks that the peers are reachable, and compares their clocks with the local one.
 pub async fn peers(machine: &Machine, members: &[v1::Member]) -> Vec<Finding> {
     let own = machine.node.as_ref().map(|node| node.name.as_str());
     let own_endpoint = node_endpoint(&machine.config);
     let others = members.iter().filter(|member| Some(member.name.as_str()) != own);
     let mut all: BTreeSet<String> = others.map(|member| member.addr.clone()).collect();
-    // Once there are members the settings may name nodes that were removed.
+    // Use `cluster.peers` only until other members are known, because it may list removed nodes.
     if members.len() < 2 {
         all.extend(machine.config.cluster.peers.iter().cloned());
     }
@@ -148,24 +148,25 @@ pub async fn peers(machine: &Machine, members: &[v1::Member]) -> Vec<Finding> {
     findings
 }
 
-/// Calls another node; `None`: the address is this node's own.
+/// Probes a peer. Returns `None` if the address is this node's own.
 async fn call(peer: String, own_port: u16, security: Security) -> Option<Called> {
     let ahead = match tokio::time::timeout(LIMIT, reach(&peer, own_port, &security)).await {
         Ok(Ok(None)) => return None,
         Ok(Ok(Some(ahead))) => Ok(ahead),
         Ok(Err(why)) => Err(why),
-        Err(_) => Err(Unreachable::Silent(format!("no answer within {LIMIT:?}"))),
+        Err(_) => Err(Unreachable::Silent(format!("no response within {LIMIT:?}"))),
     };
     Some(Called { peer, ahead })
 }
 
-/// The offset of a node's clock, if it tells; `Ok(None)`: it is this node itself.
+/// Connects to a peer and measures its clock offset, if it reports its time. Returns `Ok(None)` if the address is this
+/// node's own.
 async fn reach(peer: &str, own_port: u16, security: &Security) -> Result<Option<Option<(f64, f64)>>, Unreachable> {
     let address = match tokio::net::lookup_host(peer).await {
         Ok(mut found) => found.next().ok_or(Unreachable::NoAddress)?,
         Err(_) => return Err(Unreachable::NoAddress),
     };
-    // Several nodes of one machine have addresses on loopback, each its own.
+    // A loopback address may be a peer's, because nodes on the same machine each use their own.
     if address.port() == own_port && !address.ip().is_loopback() && is_local(address) {
         return Ok(None);
     }
@@ -179,7 +180,8 @@ async fn reach(peer: &str, own_port: u16, security: &Security) -> Result<Option<
     Ok(Some(ahead(peer, security).await))
 }
 
-/// Asks for a node's time twice: the first question pays for the connection.
+/// Returns a peer's clock offset and its error bound, in milliseconds. Measures twice, because the first request
+/// includes the connection setup.
 async fn ahead(peer: &str, security: &Security) -> Option<(f64, f64)> {
     let mut client = VitalsClient::new(security.channel(peer, |endpoint| endpoint).ok()?);
     let mut ahead = None;
@@ -199,21 +201,21 @@ fn unreachable(called: &Called) -> Option<Finding> {
     let (level, what, why, remedy) = match called.ahead.as_ref().err()? {
         Unreachable::NoAddress => (
             Severity::Bad,
-            format!("{peer} has no address here"),
-            "The node cannot dial it.",
+            format!("{peer} cannot be resolved"),
+            "This node cannot connect to the peer.",
             "Correct cluster.peers, or add the name to /etc/hosts or DNS".to_owned(),
         ),
         Unreachable::Refused => (
             Severity::Warn,
-            format!("the machine of {peer} answers, and no node listens there"),
-            "A cluster forms, and writes are acknowledged, with a majority of its nodes; in BFT mode with more than two thirds.",
-            "Start it there: systemctl start mareedb. Or correct the port in cluster.peers".into(),
+            format!("{peer} refused the connection: the host is up, but no node is listening"),
+            "A cluster needs a majority of its nodes to form and to acknowledge writes (more than two thirds in BFT mode).",
+            "Run systemctl start mareedb on that host, or correct the port in cluster.peers".into(),
         ),
         Unreachable::Silent(error) => (
             Severity::Bad,
             format!("{peer} cannot be reached: {error}"),
-            "The machine is off, or something between drops what is sent.",
-            "Start the machine, or let the firewalls of both pass TCP to this port, in both directions".into(),
+            "The host is down, or the network is dropping packets.",
+            "Start the host, or allow TCP to this port in both directions in the firewalls of both hosts".into(),
         ),
     };
     Some(Finding::new("other nodes", level, what, why, remedy))
@@ -229,7 +231,7 @@ fn clocks(called: &[Called], most_ms: u64) -> Vec<Finding> {
     for (peer, ahead, error) in told {
         let way = if ahead > 0.0 { "ahead of" } else { "behind" };
         let what = format!("the clock of {peer} is {:.0} ms {way} this machine's", ahead.abs());
-        // Only what is certain is a finding.
+        // Count only the part of the offset that exceeds the measurement error.
         let certain = ahead.abs() - error;
         let most = most_ms as f64;
         let level = if certain > most {
@@ -240,38 +242,38 @@ fn clocks(called: &[Called], most_ms: u64) -> Vec<Finding> {
             close.push(format!("{peer} by {:.0} ms", ahead.abs()));
             continue;
         };
-        let why = format!("A node that is ahead of a majority by more than {most_ms} ms leads nothing.");
-        let remedy = "chronyc makestep, on the machine that is wrong; see docs/runbooks/clock.md";
+        let why = format!("A node whose clock is more than {most_ms} ms ahead of a majority cannot be a leader.");
+        let remedy = "Run chronyc makestep on the machine with the wrong clock; see docs/runbooks/clock.md";
         findings.push(Finding::new("clock", level, what, why, remedy));
     }
     let untold = called.iter().filter(|called| called.ahead == Ok(None)).map(|called| called.peer.as_str());
     let untold: Vec<&str> = untold.collect();
     if !untold.is_empty() {
-        let what = format!("it is not compared with that of {}", untold.join(", "));
-        let why = "Release 0.1 does not tell its time, and a closed cluster tells it only to the power monitor.";
+        let what = format!("could not be compared with {}", untold.join(", "));
+        let why = "Release 0.1 does not report its time. If authentication is required, you need the monitor privilege.";
         findings.push(Finding::new(
             "clock",
             Severity::Unknown,
             what,
             why,
-            "maree-db-cli cluster status names a clock that is ahead",
+            "Check whether a clock is reported as ahead: maree-db-cli cluster status",
         ));
     }
     if !close.is_empty() {
-        let what = format!("it differs from that of {}", close.join(", "));
+        let what = format!("differs from {}", close.join(", "));
         findings.push(Finding::ok("clock", what));
     }
     findings
 }
 
-/// What this node says of itself and of its cluster; `None`: it does not answer.
+/// Returns the cluster status as seen by the local node, or `None` if the node does not respond.
 pub async fn own_status(machine: &Machine) -> Option<v1::ClusterStatusResponse> {
     machine.node.as_ref()?;
     let own = Connection::secured(vec![node_endpoint(&machine.config)], LIMIT, machine.security.clone());
     get_status(&own).await.ok()
 }
 
-/// The cluster's status by this node, or by one of its peers.
+/// Returns the cluster status from one of the given endpoints, the local node or its peers.
 pub async fn status(machine: &Machine, given: &[String]) -> Option<v1::ClusterStatusResponse> {
     let mut endpoints = given.to_vec();
     if machine.is_configured {
@@ -281,16 +283,16 @@ pub async fn status(machine: &Machine, given: &[String]) -> Option<v1::ClusterSt
     get_status(&Connection::secured(endpoints, LIMIT, machine.security.clone())).await.ok()
 }
 
-/// Checks what the cluster says of itself, and the versions of its members. `own`: the name of this node, whose daemons are checked
-/// by [`node::daemons`].
+/// Checks the cluster's status and the versions of its members. `own` is the name of the local node, whose daemons are
+/// checked by [`node::daemons`].
 pub fn cluster(status: Option<&v1::ClusterStatusResponse>, own: &str) -> Vec<Finding> {
     let Some(status) = status else {
-        let what = "no node answers, so that nothing is known of it";
+        let what = "the status is unknown because no node responded";
         return vec![Finding::new("cluster", Severity::Unknown, what, "", "")];
     };
     let mut findings = node::of_reasons("cluster", status);
     if findings.is_empty() {
-        let what = format!("{} says that it is {}", status.observed_by, status.verdict);
+        let what = format!("{} reports the status {}", status.observed_by, status.verdict);
         findings.push(Finding::ok("cluster", what));
     }
     let notices = status.notices.iter();
@@ -324,8 +326,8 @@ fn versions(members: &[v1::Member]) -> Option<Finding> {
             "versions",
             Severity::Warn,
             known.join("; "),
-            "An upgrade has begun and is not finished. New functions wait for the last node.",
-            "Upgrade the others, then: maree-db-cli cluster finalize",
+            "An upgrade is incomplete. New features are unavailable until the last node is upgraded.",
+            "Upgrade the remaining nodes, then run: maree-db-cli cluster finalize",
         )),
     }
 }
@@ -384,7 +386,7 @@ mod tests {
         };
         let found = cluster(Some(&status("degraded")), "n1");
         assert_eq!(levels(&found), [Severity::Warn]);
-        assert_eq!(found[0].remedy, "docs/errors.md has MEMBER_DOWN");
+        assert_eq!(found[0].remedy, "See MEMBER_DOWN in docs/errors.md");
         assert_eq!(levels(&cluster(Some(&status("no_quorum")), "n1")), [Severity::Bad]);
         assert_eq!(levels(&cluster(None, "n1")), [Severity::Unknown]);
     }

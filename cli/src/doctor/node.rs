@@ -1,4 +1,4 @@
-//! Checks the node of these settings itself: whether it answers, takes part in its cluster, and keeps its daemons.
+//! Checks that the local node responds, has joined its cluster and has stable daemons.
 
 use super::finding::{Finding, Severity};
 use super::machine::Machine;
@@ -8,20 +8,20 @@ use mareedb_api::v1;
 use mareedb_api::values::Verdict;
 use std::time::SystemTime;
 
-/// More restarts of a daemon are no accident (docs/runbooks/crash-loop.md), if the last one is not long ago.
+/// A daemon with more restarts is in a crash loop if the last one was recent (docs/runbooks/crash-loop.md).
 const RESTARTS_MAX: u64 = 3;
 const LATELY_MS: u64 = 3_600_000;
 
-/// Checks whether a node that runs here answers.
+/// Checks that the local node responds, if it is running.
 pub fn silent(machine: &Machine) -> Vec<Finding> {
     if machine.is_refused {
-        let (what, why) = ("this node answers, and does not tell you how it is", "That needs the power monitor.");
+        let (what, why) = ("this node responds, but denies you access to its status", "Reading the status requires the monitor privilege.");
         return vec![Finding::new(
             "node",
             Severity::Unknown,
             what,
             why,
-            "Ask as root, without --endpoint: sudo maree-db-cli doctor",
+            "Run as root, without --endpoint: sudo maree-db-cli doctor",
         )];
     }
     let Silent::Runs(pid) = machine.silent else {
@@ -30,20 +30,21 @@ pub fn silent(machine: &Machine) -> Vec<Finding> {
     let stopped: Vec<String> = process::stopped(pid).iter().map(u32::to_string).collect();
     let (what, remedy) = if stopped.is_empty() {
         (
-            format!("this node does not answer, and runs as process {pid}"),
-            "See why: journalctl -u mareedb -n 50\nThen start it again: systemctl restart mareedb".to_owned(),
+            format!("this node is running as process {pid}, but does not respond"),
+            "Check its log: journalctl -u mareedb -n 50\nThen restart it: systemctl restart mareedb".to_owned(),
         )
     } else {
         (
-            "this node does not answer: processes of it are stopped, as by SIGSTOP or a debugger".to_owned(),
-            format!("Let them go on: kill -CONT {}", stopped.join(" ")),
+            "this node does not respond: it has stopped processes (for example, by SIGSTOP or a debugger)".to_owned(),
+            format!("Resume them: kill -CONT {}", stopped.join(" ")),
         )
     };
-    let why = "For clients and for the other nodes it is down.";
+    let why = "Clients and peers see this node as down.";
     vec![Finding::new("node", Severity::Bad, what, why, remedy)]
 }
 
-/// Why this node takes part in no cluster, by its own status. The others may be well without it.
+/// Returns the reasons that the local node reports for not being in a cluster. The other nodes may be healthy without
+/// it.
 pub fn refused(own: Option<&v1::ClusterStatusResponse>) -> Vec<Finding> {
     match own {
         Some(own) if own.members.is_empty() => of_reasons("node", own),
@@ -51,14 +52,14 @@ pub fn refused(own: Option<&v1::ClusterStatusResponse>) -> Vec<Finding> {
     }
 }
 
-/// The reasons of a status with what to do.
+/// Converts the reasons in a cluster status to findings.
 pub fn of_reasons(check: &'static str, status: &v1::ClusterStatusResponse) -> Vec<Finding> {
     let level = if status.verdict.parse() == Ok(Verdict::NoQuorum) { Severity::Bad } else { Severity::Warn };
     let findings = status.reasons.iter();
     findings.map(|reason| of_reason(check, level, reason)).collect()
 }
 
-/// A reason or a notice with what to do.
+/// Converts a reason or notice to a finding with a remedy.
 pub fn of_reason(check: &'static str, level: Severity, reason: &v1::Reason) -> Finding {
     let remedy = reason.steps.iter().map(|step| {
         let what = if step.command.is_empty() { &step.link } else { &step.command };
@@ -67,16 +68,17 @@ pub fn of_reason(check: &'static str, level: Severity, reason: &v1::Reason) -> F
     let remedy: Vec<String> = remedy.collect();
     let remedy = match (remedy.is_empty(), reason.runbook.is_empty()) {
         (false, _) => remedy.join("\n"),
-        (true, true) => format!("docs/errors.md has {}", reason.code),
-        (true, false) => format!("{} has more, docs/errors.md has {}", reason.runbook, reason.code),
+        (true, true) => format!("See {} in docs/errors.md", reason.code),
+        (true, false) => format!("See {}, and {} in docs/errors.md", reason.runbook, reason.code),
     };
-    // Some messages are what it means already.
+    // Use the headline if the explanation already contains the message.
     let is_repeated = !reason.headline.is_empty() && reason.means.contains(&reason.message);
     let what = if is_repeated { &reason.headline } else { &reason.message };
     Finding::new(check, level, what, &reason.means, remedy)
 }
 
-/// Checks how often the daemons of this node were started again. `notices`: those of the cluster, which know the last minutes.
+/// Checks how often the local node's daemons have restarted. `notices` are the cluster's notices, which cover the last
+/// few minutes.
 pub fn daemons(machine: &Machine, notices: &[v1::Reason]) -> Vec<Finding> {
     let Some(node) = &machine.node else {
         return Vec::new();
@@ -97,13 +99,13 @@ pub fn daemons(machine: &Machine, notices: &[v1::Reason]) -> Vec<Finding> {
         }
     }
     if !steady.is_empty() {
-        let what = format!("not started again since the node was: {}", steady.join(", "));
+        let what = format!("no restarts since the node started: {}", steady.join(", "));
         findings.push(Finding::ok("daemons", what));
     }
     findings
 }
 
-/// Whether a notice says that a daemon of this node keeps dying.
+/// Returns whether `notice` reports a crash loop of a daemon on `node`.
 pub fn is_of_daemons(notice: &v1::Reason, node: &str) -> bool {
     notice.code == "CRASH_LOOP" && notice.node.as_deref() == Some(node)
 }
@@ -112,13 +114,13 @@ fn of_daemon(daemon: &v1::Daemon, now_ms: u64) -> Finding {
     let (name, restarts) = (&daemon.name, daemon.restarts);
     let mut what = match restarts {
         0 => name.clone(),
-        1 => format!("{name} was started again once"),
-        _ => format!("{name} was started again {restarts} times"),
+        1 => format!("{name} restarted once"),
+        _ => format!("{name} restarted {restarts} times"),
     };
     let mut since_ms = u64::MAX;
     if let Some(exit) = &daemon.last_exit {
         since_ms = now_ms.saturating_sub(exit.at_unix_ms);
-        what.push_str(&format!(", the last time {} ago: {}", ago(since_ms), exit.reason));
+        what.push_str(&format!(", last exit {} ago: {}", ago(since_ms), exit.reason));
     }
     let is_running = daemon.state == "running";
     if !is_running {
@@ -128,8 +130,8 @@ fn of_daemon(daemon: &v1::Daemon, now_ms: u64) -> Finding {
     if is_running && !is_lasting {
         return Finding::new("daemons", Severity::Note, what, "", "");
     }
-    let why = "While a daemon is away, what it was asked waits. A node whose daemons keep dying may fail.";
-    let remedy = "See what it says: journalctl -u mareedb -n 50\ndocs/runbooks/crash-loop.md has more";
+    let why = "Requests wait while a daemon is down. A node whose daemons keep crashing may fail.";
+    let remedy = "Check the log: journalctl -u mareedb -n 50\nSee docs/runbooks/crash-loop.md";
     Finding::new("daemons", Severity::Warn, what, why, remedy)
 }
 
@@ -160,7 +162,7 @@ mod tests {
         assert_eq!(level(1, now_ms, "running"), Severity::Note);
         assert_eq!(level(1, now_ms, "failed"), Severity::Warn);
         let what = of_daemon(&daemon(1, now_ms - 2_000, "running"), now_ms).what;
-        let expected = "storaged was started again once, the last time 2 s ago: signal 9 (SIGKILL)";
+        let expected = "storaged restarted once, last exit 2 s ago: signal 9 (SIGKILL)";
         assert_eq!(what, expected);
     }
 

@@ -1,4 +1,4 @@
-//! The node that uses a data directory, as the kernel tells it: also when the node does not answer.
+//! Finds the node that uses a data directory through `/proc`, which works even if the node does not respond.
 
 use nix::libc;
 use std::collections::HashSet;
@@ -7,34 +7,34 @@ use std::io::{self, ErrorKind};
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
-/// The file by whose lock a data directory belongs to one node.
+/// The file that a node locks for exclusive use of its data directory.
 const LOCK_FILE: &str = "LOCK";
-/// A listening socket in /proc/net/tcp.
+/// The state code of a listening socket in /proc/net/tcp.
 const LISTENS: &str = "0A";
 
-/// Whether a node that does not answer runs all the same.
+/// Whether a node is running even though it does not respond.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Silent {
-    /// None runs with this data directory and port.
+    /// No node is running with this data directory and port.
     #[default]
     No,
-    /// It does; this is its supervisor.
+    /// A node is running. Contains the PID of its supervisor.
     Runs(u32),
-    /// You may not look into the data directory.
+    /// This user has no permission to inspect the data directory.
     Hidden,
 }
 
-/// Looks for the node that has the lock of a data directory, and listens on a port.
+/// Finds the node that holds the lock on `dir` and listens on `port`.
 pub fn silent(dir: &Path, port: u16) -> Silent {
     match of_directory(dir) {
-        // It may still wait for a port that another program has.
+        // The lock holder may still be waiting for a port that another program uses.
         Ok(Some(pid)) if listens(pid, port) != Some(false) => Silent::Runs(pid),
         Err(error) if error.kind() == ErrorKind::PermissionDenied => Silent::Hidden,
         _ => Silent::No,
     }
 }
 
-/// The process that has the lock of a data directory: the supervisor of the node that runs there.
+/// Returns the PID that holds the lock on a data directory, which is that of the node's supervisor.
 fn of_directory(dir: &Path) -> io::Result<Option<u32>> {
     let file = fs::metadata(dir.join(LOCK_FILE))?;
     let (major, minor) = (libc::major(file.dev()), libc::minor(file.dev()));
@@ -42,7 +42,8 @@ fn of_directory(dir: &Path) -> io::Result<Option<u32>> {
     Ok(holder(&fs::read_to_string("/proc/locks")?, &id))
 }
 
-/// The process that has the lock of a file, by the lines of /proc/locks. Who waits for it has an arrow in its line.
+/// Finds the PID that holds the lock on file `id` in the text of /proc/locks. Skips waiters, whose lines contain an
+/// arrow.
 fn holder(locks: &str, id: &str) -> Option<u32> {
     locks.lines().find_map(|line| {
         let fields: Vec<&str> = line.split_whitespace().collect();
@@ -53,7 +54,7 @@ fn holder(locks: &str, id: &str) -> Option<u32> {
     })
 }
 
-/// Whether a process listens on a TCP port; `None`: you may not see its files.
+/// Returns whether a process listens on a TCP port, or `None` if its file descriptors cannot be read.
 pub fn listens(pid: u32, port: u16) -> Option<bool> {
     let files = fs::read_dir(format!("/proc/{pid}/fd")).ok()?;
     let links = files.flatten().filter_map(|file| fs::read_link(file.path()).ok());
@@ -66,7 +67,7 @@ pub fn listens(pid: u32, port: u16) -> Option<bool> {
     Some(has("tcp") || has("tcp6"))
 }
 
-/// The socket of a line of /proc/net/tcp, if it listens on this port.
+/// Returns the socket inode from a line of /proc/net/tcp if the socket listens on `port`.
 fn listening(line: &str, port: u16) -> Option<&str> {
     let fields: Vec<&str> = line.split_whitespace().collect();
     let (_, local) = fields.get(1)?.rsplit_once(':')?;
@@ -74,7 +75,7 @@ fn listening(line: &str, port: u16) -> Option<&str> {
     fields.get(9).copied().filter(|_| is_it)
 }
 
-/// Those processes of a node that are stopped, as by SIGSTOP or a debugger.
+/// Returns the node's processes that are stopped, for example by SIGSTOP or a debugger.
 pub fn stopped(supervisor: u32) -> Vec<u32> {
     let all = fs::read_dir("/proc").into_iter().flatten().flatten();
     let all = all.filter_map(|entry| entry.file_name().to_str()?.parse::<u32>().ok());
@@ -89,7 +90,7 @@ pub fn stopped(supervisor: u32) -> Vec<u32> {
     found
 }
 
-/// The state and the parent of a process, by /proc/PID/stat. Its name, in parentheses, may have any letters.
+/// Parses the state and parent PID from /proc/PID/stat. The process name, in parentheses, may contain any character.
 fn state(stat: &str) -> Option<(char, u32)> {
     let (_, after) = stat.rsplit_once(')')?;
     let mut fields = after.split_whitespace();
@@ -114,7 +115,7 @@ mod tests {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let port = listener.local_addr().unwrap().port();
         assert_eq!(silent(dir.path(), port), Silent::Runs(me));
-        assert_eq!(silent(dir.path(), 1), Silent::No, "it waits for the port");
+        assert_eq!(silent(dir.path(), 1), Silent::No, "the node is still waiting for the port");
         let waits = "1: FLOCK  ADVISORY  WRITE 7 fe:00:12 0 EOF\n1: -> FLOCK  ADVISORY  WRITE 8 fe:00:13 0 EOF\n";
         assert_eq!(holder(waits, "fe:00:12"), Some(7));
         assert_eq!(holder(waits, "fe:00:13"), None);

@@ -1,4 +1,4 @@
-//! Checks what protects this machine's node. What members tell of their certificates is among the cluster's findings.
+//! Checks the local node's security. Certificate problems that members report appear in the cluster findings.
 
 use super::finding::{Finding, Severity};
 use super::machine::Machine;
@@ -10,24 +10,24 @@ pub fn findings(machine: &Machine) -> Vec<Finding> {
         let is_hidden = std::fs::File::open(&machine.config.tls.file)
             .is_err_and(|error| error.kind() == ErrorKind::PermissionDenied);
         if is_hidden && machine.config.tls.mode != TlsMode::Off {
-            let what = format!("you may not read {}", machine.config.tls.file);
+            let what = format!("you have no permission to read {}", machine.config.tls.file);
             return vec![Finding::new(
                 "certificate",
                 Severity::Unknown,
                 what,
                 "",
-                "Ask as root: sudo maree-db-cli doctor",
+                "Run as root: sudo maree-db-cli doctor",
             )];
         }
-        // A node with an unfit file does not start.
+        // An unusable certificate file prevents the node from starting.
         let checked = (machine.config.tls.mode != TlsMode::Off).then(|| crate::cert::check_installed(&machine.config));
         let unfit = |why| {
             Finding::new(
                 "certificate",
                 Severity::Bad,
                 why,
-                "The node does not start.",
-                "maree-db-cli cert install FILE, as root",
+                "The node cannot start.",
+                "Run as root: maree-db-cli cert install FILE",
             )
         };
         return checked.and_then(Result::err).map(unfit).into_iter().collect();
@@ -35,8 +35,8 @@ pub fn findings(machine: &Machine) -> Vec<Finding> {
     let mut findings = Vec::new();
     // SEC-12
     if told.is_open {
-        let what = "whoever reaches this node's ports may read and write all keys";
-        findings.push(Finding::new("users", Severity::Note, what, "", "docs/users.md says how to close it"));
+        let what = "anyone who can reach this node's ports can read and write all keys";
+        findings.push(Finding::new("users", Severity::Note, what, "", "To require authentication, see docs/users.md"));
     }
     if !told.sandbox_gap.is_empty() {
         findings.push(Finding::new("sandbox", Severity::Note, &*told.sandbox_gap, "", "See docs/sandbox.md"));

@@ -1,6 +1,6 @@
-//! Checks what the operating system provides: limits, memory, io_uring, a clock that somebody sets.
+//! Checks the operating system: resource limits, memory, io_uring and time synchronisation.
 //!
-//! The node checks the same at its start (supervisor/src/os_checks.rs) and works around what it can.
+//! The node runs the same checks at startup (supervisor/src/os_checks.rs) and works around problems where it can.
 
 use super::finding::{Finding, Severity};
 use super::machine::Machine;
@@ -14,18 +14,18 @@ use std::os::fd::{FromRawFd, OwnedFd};
 use std::path::Path;
 use std::time::Duration;
 
-/// Locked memory for the one shard that a node has.
+/// Locked memory required by the node's single shard.
 const MEMLOCK_BYTES: u64 = 1 << 20;
-/// A node has some forty threads (docs/containers.md).
+/// Minimum thread limit. A node has about forty threads (docs/containers.md).
 const THREADS: u64 = 64;
-/// Memory with which a node with default settings works at all, and well (docs/containers.md).
+/// Minimum and recommended memory for a node with default settings (docs/containers.md).
 const MEMORY_LEAST: u64 = 128 << 20;
 const MEMORY_GOOD: u64 = 512 << 20;
 
-/// The limits of a process, or of the unit that will start one.
+/// The resource limits of a process, or of the systemd unit that will start it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Limits {
-    /// Whose they are, for people.
+    /// Human-readable name of the process or unit.
     pub of: String,
     /// Bytes of locked memory.
     pub memlock: u64,
@@ -36,7 +36,8 @@ pub struct Limits {
 }
 
 impl Limits {
-    /// The hard limits of a process, since a node raises its soft ones, and those of its control groups.
+    /// Reads the hard limits of a process and the limits of its cgroups. Soft limits are ignored, because a node raises
+    /// them.
     pub fn of_process(pid: &str, of: &str) -> Option<Limits> {
         let text = fs::read_to_string(format!("/proc/{pid}/limits")).ok()?;
         let hard = |name: &str| {
@@ -52,14 +53,14 @@ impl Limits {
         })
     }
 
-    /// The limits that systemd gives the unit, from the output of `systemctl show`.
+    /// Parses the unit's limits from the output of `systemctl show`.
     pub fn of_unit(properties: &str) -> Option<Limits> {
         let property = |name: &str| {
             let line = properties.lines().find_map(|line| line.strip_prefix(name));
             number(line?.strip_prefix('=')?)
         };
         Some(Limits {
-            of: "the unit mareedb".into(),
+            of: "the systemd unit mareedb".into(),
             memlock: property("LimitMEMLOCK")?,
             files: property("LimitNOFILE")?,
             threads: property("TasksMax")?,
@@ -74,7 +75,7 @@ fn number(text: &str) -> Option<u64> {
     }
 }
 
-/// The least value of a file in the control groups of a process, up to the root.
+/// Returns the minimum value of `file` across the cgroup of a process and its ancestors.
 fn least_of_groups(pid: &str, file: &str) -> Option<u64> {
     let groups = fs::read_to_string(format!("/proc/{pid}/cgroup")).ok()?;
     let group = groups.lines().find_map(|line| line.strip_prefix("0::/"))?;
@@ -95,7 +96,7 @@ pub fn limits(machine: &Machine) -> Vec<Finding> {
     let mut findings = Vec::new();
     let mut check = |have: u64, needed: u64, level, name: &str, why: &str, remedy: String| {
         if have < needed {
-            let what = format!("{} may have {have} {name}, {needed} are needed", limits.of);
+            let what = format!("{} is limited to {have} {name}, but {needed} are needed", limits.of);
             findings.push(Finding::new("limits", level, what, why, remedy));
         }
     };
@@ -109,8 +110,8 @@ pub fn limits(machine: &Machine) -> Vec<Finding> {
             MEMLOCK_BYTES,
             level,
             "bytes of locked memory",
-            "Without them the log is not written over io_uring, which is slower for many clients.",
-            "LimitMEMLOCK=64M in the unit, or --ulimit memlock=67108864 for a container".into(),
+            "The log cannot use io_uring, and the fallback is slower with many clients.",
+            "Set LimitMEMLOCK=64M in the systemd unit, or use --ulimit memlock=67108864 for a container".into(),
         );
     }
     check(
@@ -118,32 +119,32 @@ pub fn limits(machine: &Machine) -> Vec<Finding> {
         files,
         Severity::Warn,
         "open files",
-        "Clients beyond them are refused.",
-        format!("LimitNOFILE={files} in the unit, or a lower limits.connections_max"),
+        "Client connections beyond the limit are refused.",
+        format!("Set LimitNOFILE={files} in the systemd unit, or lower limits.connections_max"),
     );
     check(
         limits.threads,
         THREADS,
         Severity::Bad,
         "threads",
-        "Daemons do not start until there is room for their threads.",
-        "TasksMax=infinity in the unit, or --pids-limit 256 for a container".into(),
+        "Daemons cannot start until they can create their threads.",
+        "Set TasksMax=infinity in the systemd unit, or use --pids-limit 256 for a container".into(),
     );
     if findings.is_empty() {
-        let what = format!("those of {} suffice", limits.of);
+        let what = format!("the limits of {} are sufficient", limits.of);
         findings.push(Finding::ok("limits", what));
     }
     findings
 }
 
-/// Checks the memory that is free for the node, with what it has already.
+/// Checks the memory available to the node, including the memory that it already uses.
 pub fn memory(machine: &Machine) -> Vec<Finding> {
     let Some(available) = fs::read_to_string("/proc/meminfo").ok().and_then(|text| {
         let line = text.lines().find_map(|line| line.strip_prefix("MemAvailable:"))?;
         let kib: u64 = line.trim().strip_suffix("kB")?.trim().parse().ok()?;
         Some(kib << 10)
     }) else {
-        let what = "/proc/meminfo does not tell";
+        let what = "cannot read MemAvailable from /proc/meminfo";
         return vec![Finding::new("memory", Severity::Unknown, what, "", "")];
     };
     let has: u64 = machine.node.iter().flat_map(|node| &node.daemons).map(|daemon| daemon.rss_bytes).sum();
@@ -153,20 +154,21 @@ pub fn memory(machine: &Machine) -> Vec<Finding> {
 }
 
 fn memory_finding(bytes: u64) -> Finding {
-    let what = format!("{} for a node", size(bytes));
+    let what = format!("{} available to the node", size(bytes));
     if bytes >= MEMORY_GOOD {
         return Finding::ok("memory", what);
     }
     let (level, why) = if bytes < MEMORY_LEAST {
-        (Severity::Bad, "The kernel will kill daemons for want of memory.")
+        (Severity::Bad, "The kernel will kill daemons when memory runs out.")
     } else {
-        (Severity::Warn, "Caches are smaller, and reads slower, below 512 MiB.")
+        (Severity::Warn, "Below 512 MiB, caches are smaller and reads are slower.")
     };
-    let remedy = "End other programs, or raise the container's limit or MemoryMax of the unit to 512M";
+    let remedy = "Stop other programs, or raise the container's limit or the systemd unit's MemoryMax to 512M";
     Finding::new("memory", level, what, why, remedy)
 }
 
-/// Checks io_uring, unless the log is written by threads anyway. A node that runs knows best.
+/// Checks that io_uring is available, unless `storage.io` is `threads`. Prefers the report of a running node to a local
+/// probe.
 pub fn io_uring(machine: &Machine) -> Vec<Finding> {
     let wanted = machine.config.storage.io;
     if wanted == StorageIo::Threads {
@@ -182,69 +184,69 @@ pub fn io_uring(machine: &Machine) -> Vec<Finding> {
 
 fn io_uring_finding(refused: Option<String>, wanted: StorageIo) -> Finding {
     match refused {
-        None => Finding::ok("io_uring", "it can be used"),
+        None => Finding::ok("io_uring", "available"),
         Some(why) if wanted == StorageIo::IoUring => Finding::new(
             "io_uring",
             Severity::Bad,
-            format!("it cannot be used: {why}"),
-            "The node does not start, since storage.io is io_uring.",
-            "storage.io = \"auto\", or sysctl -w kernel.io_uring_disabled=0",
+            format!("unavailable: {why}"),
+            "The node cannot start, because storage.io is io_uring.",
+            "Set storage.io = \"auto\", or run sysctl -w kernel.io_uring_disabled=0",
         ),
-        // The same promises, and for few clients even quicker.
+        // Threads give the same guarantees, and are even faster with few clients.
         Some(why) => {
-            Finding::ok("io_uring", format!("the log is written by threads instead, which is no fault: {why}"))
+            Finding::ok("io_uring", format!("the log is written by threads instead (no action needed): {why}"))
         }
     }
 }
 
-/// Why this process may not use io_uring.
+/// Returns the reason that this process cannot use io_uring, or `None` if it can.
 fn refused_io_uring() -> Option<String> {
-    // struct io_uring_params is 120 bytes; all zero means: no flags.
+    // `struct io_uring_params` is 120 bytes. Zeroing it sets no flags.
     let mut params = [0u64; 15];
-    // SAFETY: the kernel reads and writes 120 bytes at the pointer, which is the size of the array; it is valid for the call.
+    // SAFETY: the kernel reads and writes 120 bytes through the pointer. The array has that size and outlives the call.
     let fd = unsafe { libc::syscall(libc::SYS_io_uring_setup, 4u32, params.as_mut_ptr()) };
     let errno = Errno::last();
     let Some(fd) = i32::try_from(fd).ok().filter(|fd| *fd >= 0) else {
         let disabled = fs::read_to_string("/proc/sys/kernel/io_uring_disabled");
         return Some(match disabled.as_deref().map(str::trim) {
-            Ok("1" | "2") => "the sysctl kernel.io_uring_disabled forbids it".into(),
+            Ok("1" | "2") => "disabled by the sysctl kernel.io_uring_disabled".into(),
             _ => errno.desc().to_owned(),
         });
     };
-    // SAFETY: the kernel has just returned this descriptor and nobody else knows it.
+    // SAFETY: the kernel has just returned this descriptor, so it has no other owner.
     drop(unsafe { OwnedFd::from_raw_fd(fd) });
     None
 }
 
-/// Checks whether somebody sets this machine's clock.
+/// Checks that a time service synchronises this machine's clock.
 pub fn time_service(_: &Machine) -> Vec<Finding> {
-    // SAFETY: all zero is a valid value, and asks for nothing to be changed.
+    // SAFETY: an all-zero `timex` is valid, and requests no adjustment.
     let mut state: libc::timex = unsafe { std::mem::zeroed() };
-    // SAFETY: the kernel reads and writes the value, which is valid for the call.
+    // SAFETY: the kernel reads and writes `state`, which outlives the call.
     let said = unsafe { libc::adjtimex(&raw mut state) };
     let is_kept = said >= 0 && state.status & libc::STA_UNSYNC == 0;
     if is_kept {
-        return vec![Finding::ok("clock", "a time service keeps it")];
+        return vec![Finding::ok("clock", "synchronised by a time service")];
     }
-    // The kernel forgets after a while that a service is there which has nothing to correct.
+    // The kernel eventually marks the clock as unsynchronised if the time service has nothing to correct.
     let limit = Duration::from_secs(2);
     let asked = ["show", "-p", "NTPSynchronized", "--value"];
     let said = program::output("timedatectl", &asked, 100, limit);
     if said.is_ok_and(|said| said.trim_ascii() == b"yes") {
-        return vec![Finding::ok("clock", "a time service keeps it")];
+        return vec![Finding::ok("clock", "synchronised by a time service")];
     }
     vec![unkept_clock()]
 }
 
-/// Nobody has to act on it by itself: a node alone needs no right clock, and the host may keep that of a container or a virtual
-/// machine. Clocks that differ are found by asking the other nodes.
+/// Returns the finding for a missing time service. It is only a note: a single node does not need an accurate clock,
+/// and the host may synchronise the clock of a container or virtual machine. The peer check detects actual skew.
 fn unkept_clock() -> Finding {
     Finding::new(
         "clock",
         Severity::Note,
-        "no time service is seen to keep it",
-        "In a container the host does. Otherwise clocks drift by seconds a day, and a node whose clock is ahead of the others' leads nothing.",
-        "timedatectl set-ntp true, or apt-get install chrony",
+        "no time synchronisation service detected",
+        "A container uses its host's clock. Otherwise, clocks drift by seconds per day, and a node whose clock is ahead of the others cannot be a leader.",
+        "Run timedatectl set-ntp true, or apt-get install chrony",
     )
 }
 
@@ -265,7 +267,7 @@ mod tests {
         assert_eq!(findings.len(), remedies.len(), "{findings:?}");
         for (finding, remedy) in findings.iter().zip(remedies) {
             assert!(finding.remedy.contains(remedy), "{finding:?}");
-            assert!(finding.what.starts_with("this shell may have "));
+            assert!(finding.what.starts_with("this shell is limited to "));
         }
         let mut by_threads = low;
         by_threads.config.storage.io = StorageIo::Threads;

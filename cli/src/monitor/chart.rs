@@ -1,15 +1,15 @@
-//! Small charts of the history: one character for each slice of its window.
+//! Sparklines of the metrics history, with one character per time slice.
 
 use mareedb_api::v1;
 
-/// The upper end of bucket 0 of `Point.write_counts`; four buckets double it.
+/// Upper bound of bucket 0 of `Point.write_counts`. The bound doubles every four buckets.
 const FIRST_BUCKET_US: f64 = 50.0;
 const BUCKETS_A_DOUBLING: f64 = 4.0;
-/// The window of the duration that stands beside its chart.
+/// Window of the latency figure shown next to its chart.
 const LAST_MS: u64 = 60_000;
 const BARS: [char; 8] = ['▁', '▂', '▃', '▄', '▅', '▆', '▇', '█'];
 
-/// How many writes took how long, by bucket.
+/// A histogram of write latencies.
 #[derive(Default)]
 struct Counts(Vec<u64>);
 
@@ -18,7 +18,7 @@ impl Counts {
         let first = usize::try_from(point.first_bucket).unwrap_or(usize::MAX);
         for (at, count) in point.write_counts.iter().enumerate() {
             let bucket = first.saturating_add(at);
-            // Bucket 200 ends after a thousand years.
+            // Ignore implausible buckets: the upper bound of bucket 200 is over a thousand years.
             if bucket > 200 {
                 return;
             }
@@ -29,7 +29,7 @@ impl Counts {
         }
     }
 
-    /// What 99 % did not exceed, in microseconds; `None`: there was none.
+    /// Returns the 99th percentile in microseconds, or `None` if the histogram is empty.
     fn p99_us(&self) -> Option<f64> {
         let total: u64 = self.0.iter().fold(0, |sum, count| sum.saturating_add(*count));
         let wanted = total - total / 100;
@@ -44,7 +44,7 @@ impl Counts {
     }
 }
 
-/// The points of each of `width` slices of the window.
+/// Groups the points into `width` equal time slices.
 fn slices(history: &v1::History, width: usize) -> Vec<Vec<&v1::Point>> {
     let mut slices = vec![Vec::new(); width];
     let span = history.until_unix_ms.saturating_sub(history.from_unix_ms);
@@ -58,7 +58,7 @@ fn slices(history: &v1::History, width: usize) -> Vec<Vec<&v1::Point>> {
     slices
 }
 
-/// One bar for each value, beside the largest; a space where there is none.
+/// Draws one bar per value, scaled to the largest. A missing value becomes a space.
 fn bars(values: &[Option<f64>]) -> String {
     let largest = values.iter().flatten().fold(0.0f64, |a, b| a.max(*b));
     let bar = |value: &Option<f64>| {
@@ -66,7 +66,7 @@ fn bars(values: &[Option<f64>]) -> String {
         let share = if largest > 0.0 { value / largest } else { 0.0 };
         let above = |step: &&char| {
             let step = BARS.iter().position(|bar| bar == *step).unwrap_or(0);
-            // Of seven steps above the lowest, rounded.
+            // Round to the nearest bar. There are seven steps above the lowest.
             share * 7.0 + 0.5 >= step as f64
         };
         *BARS.iter().rfind(above).unwrap_or(&BARS[0])
@@ -74,7 +74,7 @@ fn bars(values: &[Option<f64>]) -> String {
     values.iter().map(bar).collect()
 }
 
-/// Writes a second as a chart, and those of the last step.
+/// Returns a chart of writes per second, and the latest rate.
 pub fn writes(history: &v1::History, width: usize) -> (String, Option<f64>) {
     let mean = |points: &Vec<&v1::Point>| {
         let sum: f64 = points.iter().map(|point| point.writes_per_s).sum();
@@ -85,7 +85,7 @@ pub fn writes(history: &v1::History, width: usize) -> (String, Option<f64>) {
     (bars(&values), last)
 }
 
-/// What 99 % of the writes did not exceed as a chart, and that of the last minute in microseconds.
+/// Returns a chart of the p99 write latency, and the p99 of the last minute in microseconds.
 pub fn durations(history: &v1::History, width: usize) -> (String, Option<f64>) {
     let p99 = |points: &Vec<&v1::Point>| {
         let mut counts = Counts::default();
@@ -130,14 +130,14 @@ mod tests {
 
     #[test]
     fn percentiles_come_from_the_sums_of_the_buckets() {
-        // 99 of 100 end in bucket 8, which is 200 us; the last one is slow.
+        // 99 of 100 writes fall into bucket 8 (up to 200 us), and one is slower.
         let fast = point(10, 0.0, 8, &[99, 0, 1]);
         let (chart, last) = durations(&history(vec![fast.clone()]), 2);
-        assert_eq!((&*chart, last), ("█ ", None), "longer ago than a minute");
+        assert_eq!((&*chart, last), ("█ ", None), "the point is more than a minute old");
         let now = v1::Point { at_unix_ms: 599_000, ..fast };
         let (_, last) = durations(&history(vec![now.clone()]), 2);
         assert_eq!(last, Some(200.0));
-        // Two of 102: the next bucket but one ends at 283 us.
+        // With two slow writes, the p99 moves to bucket 10 (up to 283 us).
         let slow = point(598, 0.0, 10, &[1]);
         let (_, last) = durations(&history(vec![slow, now]), 2);
         assert_eq!(last.map(f64::round), Some(283.0));

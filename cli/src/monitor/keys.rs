@@ -1,4 +1,4 @@
-//! What the keys of the monitor do.
+//! Keyboard handling for the monitor.
 
 use super::views::names;
 use crossterm::event::{KeyCode, KeyEvent, KeyEventKind, KeyModifiers};
@@ -6,13 +6,13 @@ use std::time::Duration;
 
 /// The intervals that `+` and `-` choose from.
 const INTERVALS_MS: [u64; 8] = [250, 500, 1_000, 2_000, 5_000, 10_000, 30_000, 60_000];
-/// Rows that a page key moves by.
+/// Number of rows that Page Up and Page Down move by.
 const PAGE: usize = 10;
 
-/// What is shown above the verdict.
+/// The table shown above the verdict.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum View {
-    /// The members, as the guide draws them.
+    /// The members, in the layout of the clustering guide.
     Nodes,
     /// The daemons of all nodes.
     Daemons,
@@ -20,57 +20,57 @@ pub enum View {
     Partitions,
     /// The slowest requests of the last hour.
     Slow,
-    /// The changes of leader of the last hour.
+    /// The leader changes of the last hour.
     Leaders,
 }
 
 impl View {
-    /// Whether it shows more than the last minutes.
+    /// Returns whether the view needs the history of the last hour.
     pub fn needs_an_hour(self) -> bool {
         matches!(self, View::Slow | View::Leaders)
     }
 }
 
-/// What follows from a key.
+/// The action that a key press triggers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Then {
-    /// The screen is drawn again.
+    /// Redraw the screen.
     Draw,
-    /// The nodes are asked at once.
+    /// Query the cluster immediately.
     Look,
-    /// The monitor ends.
+    /// Exit the monitor.
     Quit,
-    /// The monitor ends as by a signal.
+    /// Exit the monitor as if it had received SIGINT.
     Interrupt,
 }
 
-/// What the keys have chosen.
+/// The monitor's state that is controlled from the keyboard.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Keys {
-    /// The view.
+    /// The current view.
     pub view: View,
-    /// The column by which rows are sorted; `None`: they stand as the node tells them.
+    /// The column to sort by, or `None` to keep the order of the node's response.
     pub sort: Option<usize>,
-    /// Whether the last row stands first.
+    /// Whether the row order is reversed.
     pub reverse: bool,
-    /// Only rows with this text are shown.
+    /// Only rows that contain this text are shown.
     pub find: String,
-    /// Whether keys are letters of that text.
+    /// Whether key presses edit the filter text.
     pub typing: bool,
-    /// Whether nobody is asked.
+    /// Whether automatic refreshes are paused.
     pub paused: bool,
-    /// Time between two looks.
+    /// Time between refreshes.
     pub interval: Duration,
     /// Whether the help is shown.
     pub help: bool,
-    /// The chosen row of the slow requests; of other views the first one that is shown.
+    /// The selected row in views whose rows have details, or the first visible row in other views.
     pub row: usize,
-    /// Whether the steps of the chosen request are shown.
+    /// Whether the details of the selected row are shown.
     pub opened: bool,
 }
 
 impl Keys {
-    /// Before any key.
+    /// Creates the initial state.
     pub fn new(interval: Duration) -> Keys {
         Keys {
             view: View::Nodes,
@@ -86,7 +86,7 @@ impl Keys {
         }
     }
 
-    /// Does what a key stands for.
+    /// Handles a key event.
     pub fn press(&mut self, key: KeyEvent) -> Then {
         if key.kind == KeyEventKind::Release {
             return Then::Draw;
@@ -153,7 +153,7 @@ impl Keys {
         Then::Draw
     }
 
-    /// Keeps the chosen row among those that there are.
+    /// Clamps the selected row to the number of rows.
     pub fn bound_row(&mut self, rows: usize) {
         self.row = self.row.min(rows.saturating_sub(1));
     }
@@ -162,7 +162,7 @@ impl Keys {
         if view == self.view {
             return Then::Draw;
         }
-        // Columns and rows of the other view have nothing to do with these.
+        // The sort order, filter and selection do not carry over to another view.
         *self = Keys { view, paused: self.paused, ..Keys::new(self.interval) };
         Then::Look
     }
@@ -206,7 +206,7 @@ mod tests {
         write(&mut keys, "s/x");
         press(&mut keys, KeyCode::Enter);
         assert_eq!(press(&mut keys, KeyCode::Char('4')), Then::Look);
-        assert_eq!((keys.view, keys.sort, &*keys.find), (View::Slow, None, ""), "as it was never sorted");
+        assert_eq!((keys.view, keys.sort, &*keys.find), (View::Slow, None, ""), "switching views should reset the sort order and the filter");
         assert_eq!(press(&mut keys, KeyCode::Char('4')), Then::Draw);
     }
 
@@ -218,7 +218,7 @@ mod tests {
             press(&mut keys, KeyCode::Char('s'));
             seen.push(keys.sort);
         }
-        assert_eq!(seen, [Some(0), Some(1), Some(2), Some(3), Some(4), None], "the guide's table has five");
+        assert_eq!(seen, [Some(0), Some(1), Some(2), Some(3), Some(4), None], "the node table has five columns");
     }
 
     #[test]
@@ -233,7 +233,7 @@ mod tests {
         press(&mut keys, KeyCode::Esc);
         assert_eq!(keys.find, "");
         assert_eq!(press(&mut keys, KeyCode::Char('q')), Then::Quit);
-        // Also within a search.
+        // Ctrl-C also works while a filter is being typed.
         write(&mut keys, "/");
         let interrupt = KeyEvent::new(KeyCode::Char('c'), KeyModifiers::CONTROL);
         assert_eq!(keys.press(interrupt), Then::Interrupt);

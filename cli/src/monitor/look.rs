@@ -1,4 +1,4 @@
-//! What one look at the cluster brings.
+//! Fetches the data for one refresh of the monitor.
 
 use super::keys::View;
 use crate::cluster::get_status;
@@ -7,30 +7,30 @@ use crate::failure::Failure;
 use mareedb_api::v1;
 use mareedb_client::Connection;
 
-/// The window of the charts.
+/// Time window of the charts.
 const RECENT: &str = "10m";
-/// The window of slow requests and changes of leader.
+/// Time window of the slow requests and leader changes.
 const LONGER: &str = "1h";
 
-/// The cluster at one moment.
+/// The state of the cluster at one point in time.
 #[derive(Default)]
 pub struct Look {
-    /// What every release tells.
+    /// The cluster status, which every release provides.
     pub status: v1::ClusterStatusResponse,
-    /// Writes a second since the look before, which who looks knows.
+    /// Writes per second since the previous sample. The caller fills this in.
     pub rate: Option<f64>,
-    /// The verdict and the nodes; `None`: the release of the asked node does not tell.
+    /// The verdict and per-node details, or `None` if the queried node does not provide them.
     pub overview: Option<v1::Overview>,
-    /// The last minutes, for the charts.
+    /// History of the last few minutes, for the charts.
     pub recent: Option<v1::History>,
-    /// The last hour, if the view needs it.
+    /// History of the last hour, if the view needs it.
     pub hour: Option<v1::History>,
 }
 
-/// Asks for what a view shows.
+/// Fetches the data that `view` shows.
 ///
 /// # Errors
-/// No node tells its status. What is shown below the table may be missing without an error.
+/// Returns an error if no node returns the cluster status. The overview and the history are optional.
 pub async fn look(connection: &Connection, view: View) -> Result<Look, Failure> {
     let mut look = Look {
         status: get_status(connection).await?,

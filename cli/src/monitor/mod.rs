@@ -1,6 +1,7 @@
-//! The command `cluster monitor`: shows the cluster repeatedly, or the error in its place, since it is watched most when nodes fail.
+//! The `cluster monitor` command, which shows the cluster status periodically. An error replaces the status but does
+//! not stop the command, because the monitor is needed most when nodes fail.
 //!
-//! On a terminal it answers to keys (`session`). Anywhere else it writes the table, or one JSON document a line.
+//! On a terminal the monitor is interactive (`session`). Otherwise it prints the table, or one JSON document per line.
 
 mod chart;
 mod keys;
@@ -20,10 +21,11 @@ use mareedb_client::Connection;
 use std::io::IsTerminal;
 use std::time::Duration;
 
-/// Shows the cluster every `interval`, `count` times, or for ever if that is 0. Returns the exit code of the last look.
+/// Shows the cluster status every `interval`, `count` times or indefinitely if `count` is 0. Returns the exit code of
+/// the last refresh.
 pub async fn run(connection: &Connection, interval: Duration, count: u64, format: Format) -> Result<Exit, Failure> {
     let mut writes = table::Writes::default();
-    // A rate needs two looks.
+    // Computing a rate requires two samples.
     if count == 1
         && format == Format::Table
         && let Ok(status) = get_status(connection).await
@@ -56,21 +58,21 @@ pub async fn run(connection: &Connection, interval: Duration, count: u64, format
     }
 }
 
-/// Whether there is a terminal that can be drawn on, with somebody who can press keys.
+/// Returns whether standard input and output are both a terminal that supports drawing.
 fn has_keys() -> bool {
     let is_dumb = std::env::var_os("TERM").is_none_or(|term| term.is_empty() || term == "dumb");
     std::io::stdout().is_terminal() && std::io::stdin().is_terminal() && !is_dumb
 }
 
-/// The output for one status, in whole lines.
+/// The newline-terminated output of one refresh.
 struct View {
     stdout: String,
     stderr: String,
-    /// The exit code if it is the last one.
+    /// The exit code to use if this is the last refresh.
     exit: Exit,
 }
 
-/// The output for a status or an error. Programs get only documents on standard output, one for each line.
+/// Renders a status or an error. In JSON format, standard output carries only documents, one per line.
 fn view(
     answer: Result<v1::ClusterStatusResponse, Failure>,
     format: Format,
@@ -95,7 +97,7 @@ mod tests {
     #[test]
     fn an_error_replaces_the_box_and_is_on_standard_error_for_programs() {
         let lost = || Failure::NoConnection(vec![("n1:7001".into(), "refused".into())]);
-        let not_drawn = |_: &v1::ClusterStatusResponse| -> String { panic!("there is no status") };
+        let not_drawn = |_: &v1::ClusterStatusResponse| -> String { panic!("an error should not draw the table") };
         let table = view(Err(lost()), Format::Table, not_drawn).unwrap();
         assert!(table.stdout.contains("n1:7001: refused\n"), "{}", table.stdout);
         assert_eq!((&*table.stderr, table.exit), ("", Exit::NoConnection));

@@ -1,4 +1,4 @@
-//! Draws the monitor: the view, below it the verdict with what to do, charts, and the keys.
+//! Draws the monitor: the current view, the verdict with its remedies, the charts and the key hints.
 
 use super::chart;
 use super::keys::{Keys, View};
@@ -14,42 +14,42 @@ use ratatui::text::{Line, Span};
 use ratatui::widgets::Paragraph;
 use unicode_width::{UnicodeWidthChar, UnicodeWidthStr};
 
-/// Characters of a chart.
+/// Width of a chart in characters.
 const CHART_WIDTH: usize = 16;
-/// Lines that rows leave to the verdict when there are more rows than lines.
+/// Lines reserved for the verdict when the rows do not all fit.
 const VERDICT_LINES: usize = 5;
-/// Rows that are shown even then.
+/// Minimum number of visible rows, even if they displace the verdict.
 const ROWS_MIN: usize = 3;
 
-const HELP: &str = " 1 nodes       the members: who leads, how far behind the others are
- 2 daemons     the processes of all nodes, and how they ended last
- 3 partitions  who leads which keys; Enter shows the copies
- 4 slow        the slowest requests of the last hour; Enter shows their steps
- 5 leaders     changes of leader in the last hour, with the reason
+const HELP: &str = " 1 nodes       members, with their role and replication lag
+ 2 daemons     processes of all nodes, with their last exit reason
+ 3 partitions  key ranges and their leaders; Enter shows the replicas
+ 4 slow        slowest requests of the last hour; Enter shows their steps
+ 5 leaders     leader changes in the last hour, with the reason
 
  s  sort by the next column       r  reverse the order
- /  show only rows with a text    Esc  show all again
- p  pause                         + -  look less often, more often
+ /  filter rows by text           Esc  clear the filter
+ p  pause                         + -  refresh less often, more often
  Up Down  move                    q  quit
 
- The charts have the last 10 minutes, and beside them the last second of
- writes and the last minute of their durations.
+ The charts cover the last 10 minutes. The figures next to them are the write
+ rate of the last second and the write latency of the last minute.
 
- Any key closes this.";
+ Press any key to close this help.";
 
-/// What is drawn.
+/// The input for drawing one frame.
 pub struct Scene<'a> {
-    /// The last look; `None`: the first one is under way.
+    /// The latest sample, or `None` while the first one is being fetched.
     pub look: Option<&'a Result<Look, Failure>>,
-    /// What the keys have chosen.
+    /// The state that is controlled from the keyboard.
     pub keys: &'a Keys,
     /// Whether colours may be used.
     pub has_colours: bool,
-    /// Now, in milliseconds since 1970.
+    /// The current Unix time in milliseconds.
     pub now_unix_ms: u64,
 }
 
-/// Draws it. Returns the number of rows that the view has.
+/// Draws one frame. Returns the total number of rows in the view.
 pub fn draw(frame: &mut Frame<'_>, scene: &Scene<'_>) -> usize {
     let area = frame.area();
     let (width, height) = (usize::from(area.width), usize::from(area.height));
@@ -68,7 +68,7 @@ pub fn draw(frame: &mut Frame<'_>, scene: &Scene<'_>) -> usize {
 impl Scene<'_> {
     fn lines(&self, width: usize, height: usize) -> (Vec<Line<'static>>, usize) {
         let look = match self.look {
-            None => return (vec![Line::from(" The nodes are asked.")], 0),
+            None => return (vec![Line::from(" Querying the cluster...")], 0),
             Some(Err(failure)) => {
                 let text = failure.text();
                 let lines = text.lines().flat_map(|line| wrapped(line, width));
@@ -86,15 +86,15 @@ impl Scene<'_> {
         let fixed = if self.keys.view == View::Nodes {
             table::HEAD_LINES + 1
         } else {
-            // The names of the columns, and an empty line below the rows.
+            // Add the header line and the blank line below the rows.
             text.len() + 2
         };
         let details = self.details(&page, width);
-        // With the charts, and the line that says which rows are shown.
+        // Also reserve one line for the charts and one for the range of visible rows.
         let kept = details.len() + below.len().min(VERDICT_LINES) + 2;
         let room = height.saturating_sub(fixed + kept).max(ROWS_MIN);
         let first = if has_details {
-            // The chosen one is among those that are shown.
+            // Scroll so that the selected row is visible.
             (self.keys.row + 1).saturating_sub(room)
         } else {
             self.keys.row.min(page.rows.len().saturating_sub(room))
@@ -116,7 +116,7 @@ impl Scene<'_> {
         if self.keys.view != View::Nodes {
             lines.push(Line::default());
         }
-        // The charts are one line, which long findings do not push out.
+        // Truncate long findings so that the line of charts stays visible.
         let mut below = below;
         let charts = look.recent.as_ref().map(charts);
         let room = height.saturating_sub(lines.len() + usize::from(charts.is_some()));
@@ -126,7 +126,7 @@ impl Scene<'_> {
         (lines, page.rows.len())
     }
 
-    /// The chosen row's details, if they were asked for.
+    /// Returns the details of the selected row if it is expanded.
     fn details(&self, page: &Page, width: usize) -> Vec<String> {
         let chosen = page.rows.get(self.keys.row);
         match chosen.filter(|_| self.keys.opened) {
@@ -143,7 +143,7 @@ impl Scene<'_> {
         let line = |(at, line): (usize, &str)| {
             let row = at.checked_sub(table::HEAD_LINES).and_then(|at| rows.get(at));
             let stands_out = row.is_some_and(|row| row.cells.iter().any(|cell| cell.stands_out));
-            // The status is between the last two rules.
+            // The status cell is between the last two vertical borders.
             match line.trim_end_matches('│').rfind('│') {
                 Some(rule) if stands_out => {
                     let (before, status) = line.split_at(rule + '│'.len_utf8());
@@ -189,7 +189,7 @@ impl Scene<'_> {
         lines
     }
 
-    /// The verdict, and what to do for each finding.
+    /// Renders the verdict and the remedy for each finding.
     fn below(&self, look: &Look, width: usize) -> Vec<Line<'static>> {
         let Some(overview) = &look.overview else {
             return self.below_by_status(&look.status, width);
@@ -218,7 +218,7 @@ impl Scene<'_> {
         lines
     }
 
-    /// The same from what released nodes tell.
+    /// Renders the reasons and remedies from the cluster status, for nodes that provide no overview.
     fn below_by_status(&self, status: &v1::ClusterStatusResponse, width: usize) -> Vec<Line<'static>> {
         let mut lines = Vec::new();
         for reason in &status.reasons {
@@ -248,15 +248,15 @@ impl Scene<'_> {
         lines
     }
 
-    /// The keys, or what they have chosen.
+    /// Renders the key hints, or the active pause, sort and filter settings.
     fn last_line(&self) -> Line<'static> {
         let keys = self.keys;
         if keys.typing {
-            return format!(" find: {}_   Enter to keep it, Esc to show all", keys.find).into();
+            return format!(" find: {}_   Enter to apply, Esc to show all", keys.find).into();
         }
         let mut chosen = Vec::new();
         if keys.paused {
-            chosen.push("paused, p goes on".to_owned());
+            chosen.push("paused, p resumes".to_owned());
         }
         if let Some(name) = keys.sort.and_then(|column| names(keys.view).get(column)) {
             chosen.push(format!("sorted by {}", name.to_lowercase()));
@@ -289,17 +289,17 @@ impl Scene<'_> {
     }
 }
 
-/// Writes a second, and what 99 % of them did not exceed.
+/// Renders the charts of the write rate and the p99 write latency.
 fn charts(recent: &v1::History) -> String {
     let (writes, rate) = chart::writes(recent, CHART_WIDTH);
     let (durations, p99_us) = chart::durations(recent, CHART_WIDTH);
     let rate = rate.map_or_else(|| "—".into(), views::rate);
     let p99 = p99_us.and_then(|us| format!("{us:.0}").parse().ok());
     let p99 = p99.map_or_else(|| "—".into(), views::duration);
-    format!(" writes/s {writes} {rate:<9}  99 % of writes ≤ {durations} {p99}")
+    format!(" writes/s {writes} {rate:<9}  p99 latency {durations} {p99}")
 }
 
-/// A text in lines that fit, broken between words; later lines begin as the first one does.
+/// Wraps `text` to `width` at word boundaries. Continuation lines are indented like the first line.
 fn wrapped(text: &str, width: usize) -> Vec<String> {
     let indent = text.len() - text.trim_start_matches([' ', '▲', '×', '?']).len();
     let indent = " ".repeat(text[..indent].width().min(width / 2));
@@ -309,7 +309,7 @@ fn wrapped(text: &str, width: usize) -> Vec<String> {
         if line.width() + word.trim_end().width() > width && !line.trim().is_empty() {
             lines.push(std::mem::replace(&mut line, indent.clone()));
         }
-        // A word that is longer than a line, such as a command's path, goes on in the next one.
+        // Split a word that is longer than a line, such as a path in a command.
         for letter in word.chars() {
             if line.width() + letter.width().unwrap_or(0) > width && letter != ' ' {
                 lines.push(std::mem::replace(&mut line, indent.clone()));

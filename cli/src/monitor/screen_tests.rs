@@ -1,4 +1,4 @@
-//! The monitor as it looks on a terminal of 80 by 24, and on others.
+//! Tests of the rendered monitor, on a terminal of 80 by 24 and at other sizes.
 
 use super::keys::Keys;
 use super::look::Look;
@@ -29,7 +29,7 @@ fn daemon(name: &str, state: &str, restarts: u64, last_exit: &str) -> v1::Daemon
     }
 }
 
-/// Three nodes, of which the last one is down.
+/// Returns a sample of a three-node cluster in which node3 is down.
 fn degraded() -> Look {
     let status = v1::ClusterStatusResponse {
         verdict: "degraded".into(),
@@ -154,7 +154,7 @@ fn hour() -> v1::History {
     }
 }
 
-/// The keys after these letters; `\n` is Enter.
+/// Returns the state after pressing these keys. `\n` is Enter and `v` is Down.
 fn keys(letters: &str) -> Keys {
     let mut keys = Keys::new(Duration::from_secs(2));
     for letter in letters.chars() {
@@ -213,7 +213,7 @@ fn the_first_view_is_the_guides_table_with_the_verdict_below() {
         "└──────────┴───────────┴──────────┴───────────┴───────────┘",
         " ▲ Works, but node3 is down and nothing is to spare. For 5 min.",
         "   On node3: systemctl start mareedb",
-        " writes/s ▄       ▁      █ 14,203     99 % of writes ≤ █       █      █ 6.4 ms",
+        " writes/s ▄       ▁      █ 14,203     p99 latency █       █      █ 6.4 ms",
     ];
     assert_eq!(lines[..expected.len()], expected);
     assert_eq!((lines.len(), &*lines[23]), (24, KEYS));
@@ -222,11 +222,11 @@ fn the_first_view_is_the_guides_table_with_the_verdict_below() {
 #[test]
 fn each_view_has_its_rows() {
     let daemons = small("2");
-    assert!(daemons[0].starts_with(" Nothing is known of the daemons of node3."));
+    assert!(daemons[0].starts_with(" No daemon status is available for node3."));
     let storaged = " node1  storaged  restarting  2 h 5 min  12        41.0 MB  3 %   killed by signal 9";
     assert_eq!(daemons[3], storaged[..80].trim_end());
     let silent = " node2  gatewayd  silent ";
-    assert!(daemons[4].starts_with(silent), "as it told last: {daemons:?}");
+    assert!(daemons[4].starts_with(silent), "the node's state should replace a stale daemon state: {daemons:?}");
     let partitions = small("3");
     assert_eq!(partitions[0], " 1 partition.");
     let words: Vec<&str> = partitions[2].split_whitespace().collect();
@@ -259,7 +259,7 @@ fn rows_are_sorted_reversed_and_searched() {
         rows.map(|row| row["│ ".len()..][..5].to_owned()).collect()
     };
     assert_eq!(names(&small("r")), ["node3", "node2", "node1"]);
-    // By lag: what is not known comes last.
+    // Sort by lag. Unknown values come last.
     let sorted = small("sss");
     assert_eq!(names(&sorted), ["node2", "node1", "node3"]);
     assert_eq!(sorted[23], " sorted by lag   ? help");
@@ -302,7 +302,7 @@ fn every_size_can_be_drawn() {
             assert_eq!(lines.len(), usize::from(size.1), "{letters} {size:?}");
         }
     }
-    // Words are not cut where the verdict is wider than the terminal.
+    // A verdict that is wider than the terminal wraps at word boundaries.
     let narrow = drawn((40, 24), &Ok(degraded()), &keys(""), true).lines;
     assert!(narrow.contains(&" ▲ Works, but node3 is down and nothing".to_owned()));
     assert!(narrow.contains(&"   is to spare. For 5 min.".to_owned()), "{narrow:#?}");
@@ -317,14 +317,14 @@ fn a_released_node_tells_its_reasons_only() {
     assert!(lines[7].contains("node3"), "{lines:#?}");
     assert_eq!(lines[9], " ▲ node3 was not heard of for 5 min");
     let lines = drawn((80, 24), &look, &keys("2"), true).lines;
-    assert_eq!(lines[0], " node1 does not tell this: it runs 0.1, or you lack the power monitor.");
+    assert_eq!(lines[0], " Not available: node1 runs release 0.1, or you need the monitor privilege.");
 }
 
 #[test]
 fn an_error_stands_in_place_of_the_table() {
     let lost = Failure::NoConnection(vec![("n1:7001".into(), "refused".into())]);
     let lines = drawn((80, 24), &Err(lost), &keys(""), true).lines;
-    assert_eq!(lines[0], "error: no node answers");
+    assert_eq!(lines[0], "error: no node responded");
     assert!(lines[1].contains("n1:7001: refused"));
     assert_eq!(lines[23], KEYS);
 }

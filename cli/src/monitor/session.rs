@@ -1,4 +1,4 @@
-//! The monitor on a terminal, which it leaves as it found it, whatever ends it.
+//! The interactive monitor. It restores the terminal however it exits.
 
 use super::keys::{Keys, Then};
 use super::look::{Look, look};
@@ -16,7 +16,7 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep_until};
 
-/// The terminal while it belongs to the monitor. Executables that abort on a panic drop nothing: the library's hook restores it then.
+/// A guard that restores the terminal on drop. If a panic aborts the process, ratatui's panic hook restores it instead.
 struct Screen(DefaultTerminal);
 
 impl Screen {
@@ -43,8 +43,8 @@ fn of_terminal(error: &std::io::Error) -> Failure {
 
 type Looking<'a> = Pin<Box<dyn Future<Output = Result<Look, Failure>> + 'a>>;
 
-/// Shows the cluster and answers to keys, until `q`, a signal, or after `count` looks if that is not 0. What was shown last stays on the
-/// terminal.
+/// Runs the interactive monitor until `q`, a signal, or `count` refreshes (0 means no limit). Leaves the last table or
+/// error on the terminal.
 pub async fn run(connection: &Connection, interval: Duration, count: u64, writes: Writes) -> Result<Exit, Failure> {
     let mut keys = Keys::new(interval);
     let mut last = None;
@@ -61,7 +61,7 @@ pub async fn run(connection: &Connection, interval: Duration, count: u64, writes
     Ok(exit.unwrap_or(shown))
 }
 
-/// Returns the exit code of a signal; `None`: it ended by itself or by `q`.
+/// Runs the event loop. Returns an exit code if a signal or Ctrl-C stopped it, and `None` otherwise.
 async fn watch(
     terminal: &mut DefaultTerminal,
     connection: &Connection,
@@ -88,9 +88,9 @@ async fn watch(
         let then = tokio::select! {
             event = events.recv() => match event {
                 Some(Event::Key(key)) => keys.press(key),
-                // It is drawn again in its new size.
+                // Redraw, because the terminal may have been resized.
                 Some(_) => Then::Draw,
-                // Nobody can press a key any more.
+                // The terminal's input is closed.
                 None => return Ok(None),
             },
             found = async { match &mut looking {
@@ -126,7 +126,7 @@ async fn watch(
     }
 }
 
-/// The terminal's events, read by a thread that the end of the process ends.
+/// Returns a channel of terminal events. The thread that reads them is never joined.
 fn events() -> mpsc::UnboundedReceiver<Event> {
     let (sender, receiver) = mpsc::unbounded_channel();
     std::thread::spawn(move || {
@@ -153,7 +153,7 @@ mod tests {
     use std::io::Read;
     use std::process::Command;
 
-    /// Set in the process that panics.
+    /// Environment variable that marks the child process, which panics.
     const PANICS: &str = "MAREEDB_TEST_PANICS";
 
     #[test]
@@ -162,7 +162,7 @@ mod tests {
             let _screen = Screen::take().unwrap();
             let panicked = std::panic::catch_unwind(|| panic!("on purpose"));
             assert!(panicked.is_err());
-            // As where a panic aborts: nothing is dropped.
+            // Exit without running destructors, as an aborting panic does.
             std::process::exit(7);
         }
         let size = Winsize { ws_row: 24, ws_col: 80, ws_xpixel: 0, ws_ypixel: 0 };
@@ -182,7 +182,7 @@ mod tests {
         let mut output = File::from(pair.master);
         let reader = std::thread::spawn(move || {
             let mut seen = Vec::new();
-            // It ends with an error once nobody has the other side.
+            // The read fails once the other side of the pseudo-terminal is closed.
             let _ = output.read_to_end(&mut seen);
             String::from_utf8_lossy(&seen).into_owned()
         });
@@ -192,6 +192,6 @@ mod tests {
         let seen = reader.join().unwrap();
         let left = seen.find("\u{1b}[?1049l").unwrap();
         let message = seen.find("on purpose").unwrap();
-        assert!(left < message, "the message is on the first screen: {seen:?}");
+        assert!(left < message, "the panic message should be on the main screen: {seen:?}");
     }
 }

@@ -1,4 +1,4 @@
-//! The table of the members, as the clustering guide has it, to the letter.
+//! The member table, exactly as shown in the clustering guide.
 
 use crate::table::thousands;
 use mareedb_api::v1;
@@ -7,30 +7,30 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 use unicode_width::UnicodeWidthStr;
 
-/// The guide's widths; a column is wider if a cell needs it.
+/// Minimum column widths, from the guide. A column grows to fit its cells.
 const COLUMNS: [usize; 5] = [10, 11, 10, 11, 11];
-/// The names of the columns.
+/// The column headers.
 pub const NAMES: [&str; 5] = ["Node", "Role", "Lag", "Writes/s", "Status"];
-/// Lines above the first member.
+/// Number of lines above the first member's row.
 pub const HEAD_LINES: usize = 5;
 
-/// Counts writes between two looks.
+/// Measures the write rate between two samples.
 #[derive(Default)]
 pub struct Writes {
-    /// When the last look was, and the entries that were committed then, by group.
+    /// The time of the previous sample, and each group's commit index at that time.
     before: Option<(Instant, BTreeMap<u64, u64>)>,
 }
 
 impl Writes {
-    /// Writes a second since the last successful look; `None`: it is the first one.
+    /// Returns the writes per second since the last successful sample, or `None` for the first sample.
     pub fn rate(&mut self, status: &v1::ClusterStatusResponse) -> Option<f64> {
         let now = Instant::now();
         let data = status.groups.iter().filter(|group| group.kind == GroupKind::Data.as_str());
         let commits: BTreeMap<u64, u64> = data.filter_map(|group| Some((group.id, group.commit_index?))).collect();
         let rate = self.before.as_ref().map(|(at, then)| {
-            // A replica that has come meanwhile brings all that was ever written.
+            // Skip replicas that are new since the previous sample, or their entire history would count as new writes.
             let grown = commits.iter().filter_map(|(group, index)| Some(index.saturating_sub(*then.get(group)?)));
-            // A float of that size is exact enough to show.
+            // An `f64` is precise enough for display.
             (grown.sum::<u64>() as f64 / now.duration_since(*at).as_secs_f64().max(0.001)).round()
         });
         self.before = Some((now, commits));
@@ -38,17 +38,17 @@ impl Writes {
     }
 }
 
-/// An interval as text, such as `2s`.
+/// Formats an interval, for example as `2s`.
 pub fn interval_text(interval: Duration) -> String {
     let ms = interval.as_millis();
     if ms.is_multiple_of(1000) { format!("{}s", ms / 1000) } else { format!("{ms}ms") }
 }
 
-/// The cells of each member, in the columns of [`NAMES`].
+/// Returns each member's cells, in the order of [`HEADERS`].
 pub fn rows(status: &v1::ClusterStatusResponse, rate: Option<f64>) -> Vec<[String; 5]> {
     let row = |member: &v1::Member| {
         let leads = Some(&member.name) == status.leader.as_ref();
-        // In BFT mode each node orders all writes.
+        // In BFT mode, every node orders all writes.
         let writes = rate.filter(|_| leads || status.bft.is_some()).map(|rate| {
             let rate = format!("{rate:.0}").parse().unwrap_or(0);
             thousands(rate)
@@ -71,12 +71,12 @@ pub fn rows(status: &v1::ClusterStatusResponse, rate: Option<f64>) -> Vec<[Strin
     status.members.iter().map(row).collect()
 }
 
-/// The table of these rows, in whole lines.
+/// Renders `rows` as a newline-terminated table with borders.
 pub fn boxed(rows: &[&[String]], interval: Duration) -> String {
     let mut widths = COLUMNS;
     for row in rows {
         for (width, cell) in widths.iter_mut().zip(*row) {
-            // With a space on both sides.
+            // Leave a space on each side.
             *width = (*width).max(cell.width() + 2);
         }
     }
@@ -110,7 +110,7 @@ pub fn boxed(rows: &[&[String]], interval: Duration) -> String {
     out
 }
 
-/// The table of a cluster.
+/// Renders the member table of a cluster.
 pub fn draw(status: &v1::ClusterStatusResponse, interval: Duration, rate: Option<f64>) -> String {
     let rows = rows(status, rate);
     let rows: Vec<&[String]> = rows.iter().map(<[_; 5]>::as_slice).collect();
@@ -168,7 +168,7 @@ mod tests {
         let mut writes = Writes::default();
         assert_eq!(writes.rate(&status(5)), None);
         assert!(writes.rate(&status(5_000_000)).unwrap() > 0.0);
-        // From a node that is behind the one before.
+        // This status comes from a node that lags behind the previous one.
         assert_eq!(writes.rate(&status(4_999_999)), Some(0.0));
         let mut with_new_replica = status(4_999_999);
         with_new_replica.groups.push(v1::Group { id: 2, ..with_new_replica.groups[0].clone() });

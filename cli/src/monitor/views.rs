@@ -1,4 +1,4 @@
-//! The rows of each view, sorted and searched.
+//! Builds, filters and sorts the rows of each view.
 
 use super::keys::{Keys, View};
 use super::look::Look;
@@ -8,17 +8,17 @@ use mareedb_api::v1;
 use std::cmp::Ordering;
 
 const NOT_KNOWN: &str = "—";
-/// The column with the time of day, which is the same on all machines.
+/// Header of the time column. Times are in UTC so that they are the same on all machines.
 const UTC: &str = "UTC";
 
-/// The names of a view's columns.
+/// Returns the column headers of a view.
 pub fn names(view: View) -> &'static [&'static str] {
     match view {
         View::Nodes => &table::NAMES,
-        // The ring is the fullest of the whole node.
+        // RING shows the fullest ring of the whole node.
         View::Daemons => &["NODE", "DAEMON", "STATE", "UP", "RESTARTS", "MEMORY", "RING", "LAST EXIT"],
-        View::Partitions => &["PARTITION", "FIRST KEY", "LEADER", "COPIES", "SIZE", "WRITES/S"],
-        View::Slow => &[UTC, "TOOK", "OPERATION", "KEY", "MOSTLY"],
+        View::Partitions => &["PARTITION", "FIRST KEY", "LEADER", "REPLICAS", "SIZE", "WRITES/S"],
+        View::Slow => &[UTC, "TOOK", "OPERATION", "KEY", "MAIN CAUSE"],
         View::Leaders => &[UTC, "PARTITION", "FROM", "TO", "PAUSE", "REASON"],
     }
 }
@@ -26,11 +26,11 @@ pub fn names(view: View) -> &'static [&'static str] {
 /// A cell of a row.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Cell {
-    /// What is shown.
+    /// The displayed text.
     pub text: String,
-    /// What it is sorted by; `None`: its text.
+    /// The numeric sort key, or `None` to sort by the text.
     rank: Option<f64>,
-    /// Whether somebody should look at it.
+    /// Whether the cell needs the operator's attention.
     pub stands_out: bool,
 }
 
@@ -39,7 +39,7 @@ impl Cell {
         Cell { text: text.into(), ..Cell::default() }
     }
 
-    /// A number that is shown as `text`; what is not known comes last.
+    /// Creates a numeric cell that is formatted by `text`. Unknown values sort last.
     fn number(number: Option<f64>, text: impl FnOnce(f64) -> String) -> Cell {
         Cell {
             text: number.map_or_else(|| NOT_KNOWN.into(), text),
@@ -61,12 +61,12 @@ impl Cell {
     }
 }
 
-/// A row, with what is shown when it is chosen.
+/// A table row and its details.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Row {
-    /// The cells, in the view's columns.
+    /// The cells, in column order.
     pub cells: Vec<Cell>,
-    /// More about it, in lines.
+    /// Lines that are shown when the row is expanded.
     pub details: Vec<String>,
 }
 
@@ -76,16 +76,16 @@ impl From<Vec<Cell>> for Row {
     }
 }
 
-/// What a view shows.
+/// The content of a view.
 #[derive(Debug, Default, PartialEq)]
 pub struct Page {
-    /// What there is to say of all rows; empty: nothing.
+    /// A summary shown above the rows. May be empty.
     pub text: String,
-    /// The rows that were searched for, in their order.
+    /// The filtered and sorted rows.
     pub rows: Vec<Row>,
 }
 
-/// The page that the keys have chosen.
+/// Builds the page for the selected view, filter and sort order.
 pub fn page(look: &Look, keys: &Keys) -> Page {
     let mut page = match (keys.view, &look.overview, &look.hour) {
         (View::Nodes, ..) => Page { text: String::new(), rows: nodes(look) },
@@ -95,12 +95,12 @@ pub fn page(look: &Look, keys: &Keys) -> Page {
         (View::Leaders, _, Some(hour)) => leaders(hour),
         (_, None, _) => Page {
             text: format!(
-                "{} does not tell this: it runs 0.1, or you lack the power monitor.",
+                "Not available: {} runs release 0.1, or you need the monitor privilege.",
                 look.status.observed_by
             ),
             rows: Vec::new(),
         },
-        _ => Page { text: "The last hour is not there yet.".into(), rows: Vec::new() },
+        _ => Page { text: "Data for the last hour is not available yet.".into(), rows: Vec::new() },
     };
     if !keys.find.is_empty() {
         let wanted = keys.find.to_lowercase();
@@ -145,7 +145,7 @@ fn daemons(overview: &v1::Overview) -> Page {
         if node.daemons.is_empty() {
             silent.push(node.name.as_str());
         }
-        // What a node told before it fell silent is not its daemons' state now.
+        // The daemon states of a node that has stopped reporting are stale, so show the node's state instead.
         let tells = !matches!(node.state.as_str(), "down" | "silent" | "unknown");
         for daemon in &node.daemons {
             let state = if tells { &daemon.state } else { &node.state };
@@ -167,7 +167,7 @@ fn daemons(overview: &v1::Overview) -> Page {
     let text = if silent.is_empty() {
         String::new()
     } else {
-        format!("Nothing is known of the daemons of {}.", silent.join(", "))
+        format!("No daemon status is available for {}.", silent.join(", "))
     };
     Page { text, rows }
 }
@@ -188,8 +188,8 @@ fn partitions(overview: &v1::Overview) -> Page {
                 Cell::text(&partition.start),
                 match &partition.leader {
                     Some(leader) => Cell::text(leader),
-                    None if overview.votes.is_some() => Cell::text("all in turn"),
-                    None => Cell::text("nobody").standing_out(true),
+                    None if overview.votes.is_some() => Cell::text("rotating"),
+                    None => Cell::text("none").standing_out(true),
                 },
                 Cell::number(Some(whole as f64), |_| copies).standing_out(whole < all),
                 Cell::number(partition.bytes.map(|bytes| bytes as f64), |_| size(partition.bytes.unwrap_or(0))),
@@ -211,7 +211,7 @@ fn slow(hour: &v1::History) -> Page {
         } else {
             format!("{}, {:.0} %", request.cause, request.cause_share * 100.0)
         };
-        let mut details = vec![format!("Asked through {}. {}", request.node, request.text)];
+        let mut details = vec![format!("Received by {}. {}", request.node, request.text)];
         details.extend(request.steps.iter().map(|step| {
             let mark = if step.is_cause { "▲" } else { " " };
             let (from, took) = (duration(step.from_us), duration(step.took_us));
@@ -246,16 +246,16 @@ fn leaders(hour: &v1::History) -> Page {
     };
     let rows: Vec<Row> =
         hour.leader_changes.iter().filter(|change| change.at_unix_ms >= hour.from_unix_ms).map(row).collect();
-    let text = if rows.is_empty() { "No change of leader within the last hour." } else { "" };
+    let text = if rows.is_empty() { "No leader changes in the last hour." } else { "" };
     Page { text: text.into(), rows }
 }
 
-/// A rate with separators: 14,203.
+/// Formats a rate with thousands separators, such as 14,203.
 pub fn rate(per_s: f64) -> String {
     thousands(format!("{per_s:.0}").parse().unwrap_or(0))
 }
 
-/// Microseconds for people: 850 us, 1.2 ms, 140 ms, 3.4 s.
+/// Formats microseconds in a suitable unit, such as 850 us, 1.2 ms, 140 ms or 3.4 s.
 pub fn duration(us: u64) -> String {
     let (value, unit) = match us {
         0..1_000 => return format!("{us} us"),
@@ -266,7 +266,8 @@ pub fn duration(us: u64) -> String {
     format!("{} {unit}", text.trim_end_matches(".0"))
 }
 
-/// A time of day in UTC, such as 12:44:38. No view goes further back than an hour; it is sorted also over midnight.
+/// Returns a cell with a UTC time of day, such as 12:44:38. No view covers more than an hour, so the date is omitted.
+/// The cell sorts correctly across midnight.
 fn time(unix_ms: u64) -> Cell {
     let second = unix_ms / 1_000 % 86_400;
     let (hour, minute) = (second / 3_600, second / 60 % 60);

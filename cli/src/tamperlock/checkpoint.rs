@@ -1,4 +1,4 @@
-//! The command `tamperlock checkpoint`: the first use, at which the nodes' keys are pinned.
+//! The `tamperlock checkpoint` command, which pins the nodes' keys on first use.
 
 use super::fetch;
 use super::files::Target;
@@ -9,19 +9,19 @@ use clap::Args;
 use mareedb_client::Connection;
 use std::path::PathBuf;
 
-/// Saves a checkpoint.
+/// Save a checkpoint.
 #[derive(Args)]
 pub struct Checkpoint {
-    /// The file, which must not exist; without it standard output.
+    /// Output file, which must not exist. Defaults to standard output.
     file: Option<PathBuf>,
-    /// Number of the group, 0 for the meta group; without it all partitions of the keys.
+    /// Group ID, or 0 for the meta group. Defaults to all partitions.
     #[arg(long)]
     group: Option<u32>,
 }
 
 impl Checkpoint {
     pub async fn run(self, connection: &Connection, format: Format) -> Result<Exit, Failure> {
-        let way_out = "name another file, or move it on with 'tamperlock verify --since FILE --save FILE'";
+        let way_out = "choose another file, or update this one with 'tamperlock verify --since FILE --save FILE'";
         let target = self.file.map(|path| Target::new(path, way_out)).transpose()?;
         let group = self.group.unwrap_or(fetch::FIRST_PARTITION);
         let (mut today, partitions) = fetch::checkpoint(connection, group).await?;

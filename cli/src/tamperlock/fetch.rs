@@ -1,4 +1,4 @@
-//! Gets checkpoints, receipts and proofs from a node. An answer that is malformed is a broken proof.
+//! Fetches checkpoints, receipts and proofs from a node. A malformed response counts as a broken proof.
 
 use crate::failure::Failure;
 use futures::{StreamExt, stream};
@@ -15,25 +15,26 @@ use mareedb_trust::receipt::Receipt;
 use std::collections::BTreeSet;
 use std::fmt::Display;
 
-/// The first partition, and the only one until the keys are split.
+/// The first partition, which is the only one until the keyspace is split.
 pub const FIRST_PARTITION: u32 = 1;
 const REQUESTS_AT_ONCE: usize = 16;
 
-/// The failure for a node's answer that does not hold.
+/// Returns the failure for a response that is malformed or fails verification.
 pub fn bad_answer(connection: &Connection, why: impl Display) -> Failure {
     Failure::Broken(format!(
-        "{} has answered, and {why}\nAsk another node with --endpoint, and see: maree-db-cli tamperlock status",
+        "invalid response from {}: {why}\nTry another node with --endpoint, and check: maree-db-cli tamperlock status",
         connection.endpoint()
     ))
 }
 
-/// Runs a request for each item, some at once. The results are in the order of the items.
+/// Runs a request for each item with bounded concurrency. Returns the results in the order of the items.
 pub async fn each<T, R>(items: impl IntoIterator<Item = T>, request: impl AsyncFn(T) -> R) -> Vec<R> {
     let requests = stream::iter(items).map(|item| request(item));
     requests.buffered(REQUESTS_AT_ONCE).collect().await
 }
 
-/// Today's checkpoint of a group, verified against the keys that come with it, and the numbers of all partitions.
+/// Fetches a group's current checkpoint and the IDs of all partitions. The checkpoint is verified against the keys in
+/// the response.
 pub async fn checkpoint(connection: &Connection, group: u32) -> Result<(Evidence, BTreeSet<u32>), Failure> {
     let asked = connection.call(Repeat::Read, async |channel, timeout_ms| {
         let group = Some(group.into());
@@ -46,7 +47,7 @@ pub async fn checkpoint(connection: &Connection, group: u32) -> Result<(Evidence
     Ok((evidence, partitions.collect()))
 }
 
-/// Adds today's checkpoints of other groups, and returns why some are missing.
+/// Adds the current checkpoints of the other `groups` to `evidence`. Returns a failure for each one that is missing.
 pub async fn add_others(connection: &Connection, evidence: &mut Evidence, mut groups: BTreeSet<u32>) -> Vec<Failure> {
     groups.remove(&group_of(evidence));
     let mut failures = Vec::new();
@@ -59,14 +60,16 @@ pub async fn add_others(connection: &Connection, evidence: &mut Evidence, mut gr
     failures
 }
 
-/// The group of a checkpoint that a node has answered with, or that was loaded.
+/// Returns the group of a checkpoint that was fetched from a node or loaded from a file.
 pub fn group_of(evidence: &Evidence) -> u32 {
-    evidence.checkpoint().group().expect("it was checked to be of a group")
+    evidence.checkpoint().group().expect("the origin was validated when the checkpoint was fetched or loaded")
 }
 
-/// The receipt of a revision, verified against the keys that come with it. It does not say yet what was written.
+/// Fetches the receipt for a revision and verifies it against the keys in the response. The receipt does not yet
+/// include the written keys and values.
 ///
-/// `key`: one that it wrote, by which its partition is found. If it is empty, the node searches all partitions.
+/// `key` is a key that the revision wrote, and identifies the partition. If it is empty, the node searches all
+/// partitions.
 pub async fn receipt(connection: &Connection, revision: u64, key: &[u8]) -> Result<Evidence, Failure> {
     let asked = connection.call(Repeat::Read, async |channel, timeout_ms| {
         let request = v1::ReceiptRequest { group: None, key: key.to_vec().into(), revision, timeout_ms };
@@ -76,10 +79,11 @@ pub async fn receipt(connection: &Connection, revision: u64, key: &[u8]) -> Resu
     verified_receipt(answer, revision).map_err(|why| bad_answer(connection, why))
 }
 
-/// The same receipt in today's checkpoint. A node answers [`receipt`] with any checkpoint that has the write, also an old one.
+/// Moves a receipt to the current checkpoint. [`receipt`] may return any checkpoint that includes the write, even an
+/// old one.
 pub async fn renewed(connection: &Connection, old: Evidence) -> Result<Evidence, Failure> {
     let (mut today, _) = checkpoint(connection, group_of(&old)).await?;
-    let mut receipt = old.receipt.expect("it was fetched as one");
+    let mut receipt = old.receipt.expect("the evidence was fetched as a receipt");
     let (index, tree) = (receipt.leaf, today.checkpoint());
     let asked = connection.call(Repeat::Read, async |channel, timeout_ms| {
         let request = v1::ProofRequest { group: tree.group().map(u64::from), index, size: tree.size, timeout_ms };
@@ -92,7 +96,7 @@ pub async fn renewed(connection: &Connection, old: Evidence) -> Result<Evidence,
     Ok(today)
 }
 
-/// What a node says that the checkpoint's first `size` leaves are, with its proof. The caller verifies it.
+/// Fetches the root of the checkpoint's first `size` leaves and its consistency proof. The caller must verify it.
 pub async fn prefix(connection: &Connection, size: u64, of: &Checkpoint) -> Result<Prefix, Failure> {
     let asked = connection.call(Repeat::Read, async |channel, timeout_ms| {
         let request = v1::ConsistencyRequest { group: of.group().map(u64::from), from: size, to: of.size, timeout_ms };
@@ -107,7 +111,7 @@ pub async fn prefix(connection: &Connection, size: u64, of: &Checkpoint) -> Resu
     })
 }
 
-/// Adds the anchors, with which a file can still be checked when the leaves of its checkpoints are pruned.
+/// Adds the anchors, which keep a file verifiable after the leaves of its checkpoints have been pruned.
 pub async fn add_anchors(connection: &Connection, evidence: &mut Evidence) -> Result<(), Failure> {
     let add = async |evidence: &mut Evidence| {
         let checkpoint = evidence.checkpoint();
@@ -127,7 +131,7 @@ fn verified_receipt(answer: v1::Receipt, revision: u64) -> Result<Evidence, Stri
         revision,
         writes: None,
         leaf: answer.leaf,
-        data: Leaf::decode(&answer.data).ok_or("its leaf is none that this program knows")?,
+        data: Leaf::decode(&answer.data).ok_or("the leaf has an unknown format")?,
         path: hashes(&answer.path)?,
     };
     let signed = v1::Checkpoint {
@@ -143,8 +147,8 @@ fn verified(answer: &v1::Checkpoint, group: Option<u32>, receipt: Option<Receipt
     let note = answer.checkpoint.parse::<Note>();
     let keys = Keys::parse(&answer.keys, answer.voters.into());
     let evidence = Evidence {
-        note: note.map_err(|why| format!("its checkpoint is malformed: {why}"))?,
-        keys: Some(keys.map_err(|why| format!("its keys are malformed: {why}"))?),
+        note: note.map_err(|why| format!("the checkpoint is malformed: {why}"))?,
+        keys: Some(keys.map_err(|why| format!("the keys are malformed: {why}"))?),
         anchor: None,
         receipt,
         others: Vec::new(),
@@ -152,14 +156,14 @@ fn verified(answer: &v1::Checkpoint, group: Option<u32>, receipt: Option<Receipt
     let found = evidence.checkpoint().group();
     if found.is_none() || group.is_some() && found != group {
         let origin = &evidence.checkpoint().origin;
-        return Err(format!("its checkpoint is of {origin}, which was not asked for"));
+        return Err(format!("the checkpoint is for {origin}, which was not requested"));
     }
     evidence.verify().map_err(|why| why.to_string())?;
     Ok(evidence)
 }
 
 fn hash(bytes: &[u8]) -> Result<Hash, String> {
-    let wrong_length = |_| format!("its proof has a hash of {} bytes", bytes.len());
+    let wrong_length = |_| format!("the proof contains a hash of {} bytes", bytes.len());
     bytes.try_into().map_err(wrong_length)
 }
 

@@ -1,4 +1,5 @@
-//! Reads and writes checkpoint files and receipt files. They are evidence: none is overwritten by accident, and none is ever half written.
+//! Reads and writes checkpoint and receipt files. Because they are evidence, they are written atomically and never
+//! overwritten by accident.
 
 use crate::failure::Failure;
 use mareedb_trust::FILE_BYTES_MAX;
@@ -9,16 +10,16 @@ use std::io::{self, Read, Write};
 use std::path::{Path, PathBuf};
 use tempfile::NamedTempFile;
 
-/// A file that was read, and holds in itself.
+/// A checkpoint or receipt file that has been loaded and has passed offline verification.
 pub struct Kept {
-    /// Where it is.
+    /// Path of the file.
     pub path: PathBuf,
-    /// What it has.
+    /// Contents of the file.
     pub evidence: Evidence,
 }
 
 impl Kept {
-    /// Reads a file, and verifies all that needs no node.
+    /// Reads a file and runs every check that does not need a node.
     pub fn load(path: PathBuf) -> Result<Kept, Failure> {
         let mut bytes = Vec::new();
         File::open(&path)
@@ -26,53 +27,54 @@ impl Kept {
             .map_err(|error| local(&path, &error))?;
         let unusable = |why: &str| {
             Failure::Usage(format!(
-                "{} is no checkpoint and no receipt: {why}\n       \
-                 Name a file of 'tamperlock checkpoint' or of --receipt, or what the REST API has answered (docs/receipts.md).",
+                "{} is not a checkpoint or receipt: {why}\n       \
+                 Use a file saved by 'tamperlock checkpoint' or --receipt, or a REST API response (docs/receipts.md).",
                 path.display()
             ))
         };
         let evidence = Evidence::from_file(&bytes).map_err(|why| unusable(&why.to_string()))?;
         let is_foreign = |checkpoint: &&Checkpoint| checkpoint.group().is_none();
         if let Some(checkpoint) = evidence.chains().map(Evidence::checkpoint).find(is_foreign) {
-            return Err(unusable(&format!("{} is no group's chain", checkpoint.origin)));
+            return Err(unusable(&format!("{} is not the chain of a group", checkpoint.origin)));
         }
         evidence.verify().map_err(|why| {
             Failure::Broken(format!(
-                "{} does not hold in itself: {why}\nThe file was changed, or never was a proof. This says nothing about the cluster.",
+                "{} is not self-consistent: {why}\nThe file was modified or was never a valid proof. This does not indicate a problem with the cluster.",
                 path.display()
             ))
         })?;
         Ok(Kept { path, evidence })
     }
 
-    /// Whether a path leads to this file.
+    /// Returns whether `path` resolves to this file.
     pub fn is_at(&self, path: &Path) -> bool {
         let places = (fs::canonicalize(&self.path), fs::canonicalize(path));
         matches!(places, (Ok(own), Ok(other)) if own == other)
     }
 }
 
-/// A file that is to be written. That it can be is found out first: before a write whose receipt it gets.
+/// An output file. Its constructors check that it is writable, so that a bad path fails before the write whose receipt
+/// it is to store.
 pub struct Target {
     path: PathBuf,
     replaces: bool,
 }
 
 impl Target {
-    /// A file that does not exist. `way_out` says what to do if it does.
+    /// Prepares a new file. `remedy` is added to the error if the file already exists.
     pub fn new(path: PathBuf, way_out: &str) -> Result<Target, Failure> {
         if path.symlink_metadata().is_ok() {
             let path = path.display();
-            return Err(Failure::Usage(format!("{path} exists already, and nothing was done: {way_out}")));
+            return Err(Failure::Usage(format!("{path} already exists, and nothing was changed: {way_out}")));
         }
         let name = path.as_os_str().as_encoded_bytes();
         if name == b"-" || name.ends_with(b"/") || path.file_name().is_none() {
-            return Err(Failure::Usage(format!("'{}' is no name of a file", path.display())));
+            return Err(Failure::Usage(format!("'{}' is not a valid file name", path.display())));
         }
         Target { path, replaces: false }.probed()
     }
 
-    /// The successor of a file that was verified. A symbolic link to it stays one.
+    /// Prepares to replace a verified file. A symbolic link is followed and left in place.
     pub fn replacing(kept: &Kept) -> Result<Target, Failure> {
         let mut path = kept.path.clone();
         if path.is_symlink() {
@@ -81,17 +83,17 @@ impl Target {
         Target { path, replaces: true }.probed()
     }
 
-    /// Where it will be.
+    /// Returns the path of the file.
     pub fn path(&self) -> &Path {
         &self.path
     }
 
-    /// Whether another file is lost by it.
+    /// Returns whether writing replaces an existing file.
     pub fn replaces(&self) -> bool {
         self.replaces
     }
 
-    /// Writes it whole and durably, or not at all. Only its owner may read it: a receipt has keys and values.
+    /// Writes the file atomically and durably. Only its owner can read it, because a receipt contains keys and values.
     pub fn write(&self, evidence: &Evidence) -> Result<(), Failure> {
         let written = || {
             let mut file = NamedTempFile::new_in(self.folder())?;
@@ -111,7 +113,7 @@ impl Target {
         match NamedTempFile::new_in(self.folder()) {
             Ok(_) => Ok(self),
             Err(error) => Err(Failure::Local(format!(
-                "{} cannot be written, and nothing was done: {}: {}",
+                "{} cannot be written, and nothing was changed: {}: {}",
                 self.path.display(),
                 self.folder().display(),
                 error.kind()

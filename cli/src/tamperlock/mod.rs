@@ -1,4 +1,4 @@
-//! The commands of `tamperlock`, and `--receipt` of writes (docs/receipts.md).
+//! The `tamperlock` commands and the `--receipt` option of writes (docs/receipts.md).
 
 mod checkpoint;
 mod fetch;
@@ -19,27 +19,28 @@ use crate::output::Format;
 use clap::Subcommand;
 use mareedb_client::Connection;
 
-/// Commands about the history and its copies.
+/// Verify the history and repair replicas.
 #[derive(Subcommand)]
 pub enum Command {
-    /// Whether all copies have the same history; exit code 0 yes, 10 not all, 11 no majority, 13 there is no chain yet.
+    /// Show whether all replicas have the same history. Exit code 0: all agree, 10: not all, 11: no majority, 13: no
+    /// chain yet.
     Status,
-    /// Saves today's signed checkpoint with the nodes' keys, to compare with later.
+    /// Save the current signed checkpoint and the nodes' public keys for later verification.
     Checkpoint(checkpoint::Checkpoint),
-    /// Verifies that history was only added to, and that a write is in it. Exit code 12 for a broken proof.
+    /// Verify that the history has only been appended to and includes a write. Exit code 12 means a broken proof.
     Verify(verify::Verify),
-    /// Saves the receipt of an earlier write.
+    /// Save the receipt for an earlier write.
     Receipt(receipt::Earlier),
-    /// Has all nodes hash all their data, and says whether they agree.
+    /// Hash all data on every node and report whether the nodes agree.
     Seal(seal::Seal),
-    /// Replaces a node's copy by another node's; returns once it serves again.
+    /// Rebuild a node's replica from another node, and wait until it is serving again.
     Rebuild(rebuild::Rebuild),
-    /// Ends a node's quarantine, with its copy as it is.
+    /// Release a node from quarantine without changing its replica.
     Release(rebuild::Release),
 }
 
 impl Command {
-    /// `connect` is not called by `verify --offline`, which so needs no configuration either.
+    /// Runs the command. `verify --offline` does not call `connect`, so it needs no configuration.
     pub async fn run(
         self,
         connect: impl FnOnce() -> Result<Connection, Failure>,

@@ -1,4 +1,4 @@
-//! The commands `tamperlock rebuild` and `tamperlock release`.
+//! The `tamperlock rebuild` and `tamperlock release` commands.
 
 use super::status::{agrees, get_status};
 use super::watch::{copies, rebuilt_since, watch};
@@ -12,18 +12,18 @@ use mareedb_client::Repeat;
 use std::ops::ControlFlow::{self, Break, Continue};
 use std::time::{Duration, Instant};
 
-/// Rebuilds a copy.
+/// Rebuild a replica.
 #[derive(Args)]
 pub struct Rebuild {
     /// Name of the node.
     node: String,
-    /// Name of the node whose copy you trust; without it one of a majority that agrees.
+    /// Node whose replica you trust. Defaults to a node in the agreeing majority.
     #[arg(long, value_name = "NODE")]
     from: Option<String>,
-    /// Number of the group; without it those where the node is in quarantine or differs, or else all its partitions.
+    /// Group ID. Defaults to the groups in which the node is quarantined or differs, or else to all its partitions.
     #[arg(long)]
     group: Option<u32>,
-    /// Gives up waiting after so long.
+    /// Maximum time to wait.
     #[arg(long, default_value = "1h", value_parser = crate::long_duration, allow_hyphen_values = true)]
     limit: Duration,
 }
@@ -43,7 +43,7 @@ impl Rebuild {
         let order = asked.await.map_err(Failure::from).map_err(with_own_remedy)?.into_inner();
         let began = Instant::now();
         let look = |status: v1::TrustStatus| {
-            // At first the status may still show the wait for the operator who has just come.
+            // Shortly after the request, the status may still report that the replica is waiting for an operator.
             let is_current = began.elapsed() >= connection.timeout();
             let mut lines = Vec::new();
             for &group in &order.groups {
@@ -66,7 +66,8 @@ impl Rebuild {
     }
 }
 
-/// How the rebuild of one copy has ended, or what it waits for. `is_current`: the status knows of the order by now.
+/// Returns the outcome of one replica's rebuild, or a description of the pending step. `is_current` is true once the
+/// status can be assumed to reflect the rebuild request.
 fn progress(
     node: &str,
     group: u64,
@@ -74,33 +75,33 @@ fn progress(
     is_current: bool,
 ) -> ControlFlow<Result<String, Failure>, String> {
     let Some(copy) = copies(now, group).iter().find(|copy| copy.node == node) else {
-        return Continue(format!("nothing is known of {node}"));
+        return Continue(format!("no status from {node}"));
     };
     match (&copy.quarantine, rebuilt_since(before, group, copy)) {
         (Some(quarantine), _) if is_current && quarantine.healing == Healing::NeedsOperator.as_str() => {
             let why = format!("{node} stays in quarantine in group {group}: {}", quarantine.healing_text);
-            let remedy = "See maree-db-cli tamperlock status. With --from NODE you name the copy that you trust.";
+            let remedy = "Check maree-db-cli tamperlock status. Use --from NODE to choose a replica that you trust.";
             Break(Err(ApiError::new(ErrorCode::PreconditionFailed, why).with_remedy(remedy).into()))
         }
         (Some(quarantine), _) => Continue(quarantine.healing_text.clone()),
         (None, Some(rebuilt)) if agrees(copy) || is_current => {
             let from = rebuilt.from.as_deref().unwrap_or("the leader");
             Break(Ok(format!(
-                "Group {group}: {node} has a new copy from {from}; its history: {}. Its old files: {}",
+                "Group {group}: {node} was rebuilt from {from}. History: {}. Old files: {}",
                 copy.agreement, rebuilt.old_files
             )))
         }
-        (None, Some(_)) => Continue("the new copy is compared".into()),
-        (None, None) => Continue(format!("{node} has not begun")),
+        (None, Some(_)) => Continue("comparing the rebuilt replica".into()),
+        (None, None) => Continue(format!("{node} has not started the rebuild")),
     }
 }
 
-/// Ends a quarantine.
+/// Release a node from quarantine.
 #[derive(Args)]
 pub struct Release {
     /// Name of the node.
     node: String,
-    /// Number of the group; without it those where the node is in quarantine.
+    /// Group ID. Defaults to the groups in which the node is quarantined.
     #[arg(long)]
     group: Option<u32>,
 }
@@ -116,17 +117,18 @@ impl Release {
             return output::json(&order);
         }
         for group in &order.groups {
-            output::line(&format!("Group {group}: {} is released, with its copy as it is.", order.node))?;
+            output::line(&format!("Group {group}: {} is released from quarantine. Its replica is unchanged.", order.node))?;
         }
         Ok(Exit::Done)
     }
 }
 
-/// Whether an order has arrived is seen in the status of TamperLock, not in that of the cluster.
+/// Replaces the remedy for an unknown outcome: the TamperLock status, not the cluster status, shows whether the request
+/// arrived.
 fn with_own_remedy(failure: Failure) -> Failure {
     match failure {
         Failure::Api(error) if error.code == ErrorCode::OutcomeUnknown => {
-            error.with_remedy("See maree-db-cli tamperlock status before you ask again.").into()
+            error.with_remedy("Check maree-db-cli tamperlock status before you retry.").into()
         }
         other => other,
     }

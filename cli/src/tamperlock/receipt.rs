@@ -1,4 +1,4 @@
-//! Saves receipts: `--receipt` of a write, and the command `tamperlock receipt` for an earlier one.
+//! Saves receipts, with the `--receipt` option of a write or afterwards with `tamperlock receipt`.
 
 use super::fetch;
 use super::files::Target;
@@ -17,32 +17,34 @@ use std::ffi::OsString;
 use std::os::unix::ffi::OsStringExt;
 use std::path::PathBuf;
 
-const OTHER_FILE: &str = "name another file";
+const OTHER_FILE: &str = "choose another file";
 
-/// The option of `put`, `del` and `txn`.
+/// The `--receipt` option of `put`, `del` and `txn`.
 #[derive(Args)]
 pub struct ReceiptOption {
-    /// Saves the proof that this write is in the history; the file must not exist. Exit code 13: done, but without a receipt.
+    /// Save proof that this write is in the history. The file must not exist. Exit code 13 means that the write
+    /// succeeded without a receipt.
     #[arg(long, value_name = "FILE")]
     receipt: Option<PathBuf>,
 }
 
 impl ReceiptOption {
-    /// To be called before the write, which is not sent if its receipt would have no place.
+    /// Checks that the receipt file can be created. Call this first, and do not send the write if it fails.
     pub fn prepare(self) -> Result<Option<Awaited>, Failure> {
         let target = self.receipt.map(|path| Target::new(path, OTHER_FILE));
         Ok(target.transpose()?.map(Awaited))
     }
 }
 
-/// The receipt of a write that is under way.
+/// The receipt for a write that is in flight.
 pub struct Awaited(Target);
 
 impl Awaited {
-    /// Gets, verifies and saves it, after the write has succeeded.
+    /// Fetches, verifies and saves the receipt after the write has succeeded.
     ///
     /// # Errors
-    /// Only [`Failure::Broken`] and [`Failure::Unproved`], so that no script takes the write for failed.
+    /// Returns only [`Failure::Broken`] or [`Failure::Unproved`], so that scripts do not mistake the error for a failed
+    /// write.
     pub async fn save(
         self,
         connection: &Connection,
@@ -54,7 +56,7 @@ impl Awaited {
         let file = target.path().display();
         if writes.is_empty() {
             return Err(Failure::Unproved(format!(
-                "the request succeeded and wrote nothing, so there is no receipt: {file} was not written"
+                "the request succeeded but wrote nothing, so there is no receipt: {file} was not written"
             )));
         }
         let saved = async {
@@ -67,13 +69,13 @@ impl Awaited {
         match Box::pin(saved).await {
             Ok(()) => {
                 if format == Format::Table {
-                    // The caller reports a standard output that fails.
+                    // The caller reports errors on standard output.
                     let _ = output::line(&format!("Receipt: {file}"));
                 }
                 Ok(())
             }
             Err(Failure::Broken(why)) => {
-                Err(Failure::Broken(format!("{done}, but its receipt does not hold, and was not saved\n{why}")))
+                Err(Failure::Broken(format!("{done}, but its receipt is invalid and was not saved\n{why}")))
             }
             // There is no chain yet.
             Err(Failure::Api(error)) if error.code == ErrorCode::PreconditionFailed => Err(Failure::Unproved(format!(
@@ -82,22 +84,24 @@ impl Awaited {
             ))),
             Err(other) => Err(Failure::Unproved(format!(
                 "{done}, but its receipt was not saved\n{}\
-                 Do not write again. Get it with: maree-db-cli tamperlock receipt {file} --revision {revision} --key KEY",
+                 Do not retry the write. Fetch the receipt with: \
+                 maree-db-cli tamperlock receipt {file} --revision {revision} --key KEY",
                 other.text().trim_start_matches("error: ")
             ))),
         }
     }
 }
 
-/// Saves the receipt of an earlier write.
+/// Save the receipt for an earlier write.
 #[derive(Args)]
 pub struct Earlier {
-    /// The file, which must not exist.
+    /// Output file, which must not exist.
     file: PathBuf,
-    /// A key that it has put or deleted; repeatable, and a transaction needs all. Without it the receipt does not say what was written.
+    /// Key that the write put or deleted. Repeat for every key of a transaction. If omitted, the receipt does not
+    /// include the written data.
     #[arg(long, required_unless_present = "revision")]
     key: Vec<OsString>,
-    /// The revision that it was answered with; without it the last change of the keys.
+    /// Revision that the write returned. Defaults to the latest change to the keys.
     #[arg(long, value_parser = clap::value_parser!(u64).range(1..))]
     revision: Option<u64>,
 }
@@ -115,22 +119,22 @@ impl Earlier {
         let last_change = changes.map(|item| item.mod_revision).max();
         let revision = self.revision.or(last_change).ok_or_else(|| {
             ApiError::new(ErrorCode::NotFound, "no such key exists")
-                .with_remedy("For the receipt of a deletion, name its --revision, too.")
+                .with_remedy("To get the receipt for a deletion, also specify its --revision.")
         })?;
         let key = current.first().map_or(&[][..], |(key, _)| key);
         let found = fetch::receipt(connection, revision, key).await?;
-        // The later its checkpoint, the more likely its anchor covers the write.
+        // The anchor of a newer checkpoint is more likely to cover the write.
         let mut evidence = fetch::renewed(connection, found).await?;
         let mut writes = Vec::new();
         for (key, item) in current {
             writes.push(written_at(connection, key, item, revision).await?);
         }
-        // The keys are the user's guess: if they do not fit, that is no lie of the node.
+        // The user supplied the keys, so a mismatch does not prove that the node is faulty.
         if !writes.is_empty() {
             add_writes(&mut evidence, writes).map_err(|why| {
                 Failure::Unproved(format!(
-                    "{why}\nOf a transaction, name each key that it has put or deleted with --key.\n\
-                     If you have, the node's data differs from its history: maree-db-cli tamperlock seal"
+                    "{why}\nFor a transaction, specify every key that it put or deleted with --key.\n\
+                     If you did, the node's data differs from its history. Run: maree-db-cli tamperlock seal"
                 ))
             })?;
         }
@@ -141,14 +145,15 @@ impl Earlier {
     }
 }
 
-/// Makes a receipt say what was written, and verifies that.
+/// Adds the written keys and values to the receipt and verifies them.
 fn add_writes(evidence: &mut Evidence, writes: Vec<Written>) -> Result<(), Broken> {
-    let receipt = evidence.receipt.as_mut().expect("it was fetched as one");
+    let receipt = evidence.receipt.as_mut().expect("the evidence was fetched as a receipt");
     receipt.writes = Some(writes);
     receipt.verify(&evidence.note.checkpoint)
 }
 
-/// What a revision has left of a key. The past is read only if the `current` item does not tell: nodes keep it for a short time.
+/// Returns the put or deletion that `revision` applied to a key. Reads an old version only if `current` is not
+/// sufficient, because nodes retain old versions for a short time.
 async fn written_at(
     connection: &Connection,
     key: Vec<u8>,
@@ -160,15 +165,15 @@ async fn written_at(
         _ => get(connection, &key, revision).await?,
     };
     if item.as_ref().is_some_and(|item| item.mod_revision != revision) {
-        let why = format!("revision {revision} has not written '{}'", readable(&key));
-        let remedy = "Name only keys of one write.";
+        let why = format!("revision {revision} did not write '{}'", readable(&key));
+        let remedy = "Specify only keys that were changed by the same write.";
         return Err(ApiError::new(ErrorCode::NotFound, why).with_remedy(remedy).into());
     }
     let value = item.map(|item| item.value.into());
     Ok(Written { key, value })
 }
 
-/// Reads a key as of a revision; 0: now.
+/// Reads a key at `revision`, or at the latest revision if that is 0.
 async fn get(connection: &Connection, key: &[u8], revision: u64) -> Result<Option<v1::Item>, Failure> {
     let asked = connection.call(Repeat::Read, async |channel, timeout_ms| {
         let request = v1::GetRequest { key: key.to_vec().into(), revision, timeout_ms, ..v1::GetRequest::default() };

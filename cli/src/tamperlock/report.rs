@@ -1,4 +1,4 @@
-//! What was verified or saved, for people and for programs (docs/receipts.md).
+//! Text and JSON reports of verified or saved evidence (docs/receipts.md).
 
 use super::files::Kept;
 use crate::failure::{Exit, Failure};
@@ -14,46 +14,48 @@ use serde::{Serialize, Serializer};
 use serde_json::json;
 use std::path::Path;
 
-/// Of a longer value the table has only the size.
+/// For longer values, the text report shows only the size.
 const VALUE_BYTES_SHOWN: usize = 64;
 
-/// How a verification ends.
+/// The result of a verification.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Verdict {
-    /// All that was asked for is proved.
+    /// Everything that was requested is proved.
     Ok,
-    /// The newest entries of a file were not checked, or other keys were to replace the pinned ones. All else is proved.
+    /// The newest entries of a file were not checked, or saving would have replaced the pinned keys. Everything else is
+    /// proved.
     Partial,
-    /// A proof does not hold.
+    /// A proof is invalid.
     Broken,
-    /// A proof cannot be had.
+    /// A proof could not be obtained.
     Unproved,
 }
 
-/// The outcome of a command whose proofs hold.
+/// The outcome of a command whose proofs are valid.
 #[derive(Serialize)]
 pub struct Report {
     pub verdict: Verdict,
-    /// Whether no node was asked.
+    /// Whether the verification ran without contacting a node.
     pub is_offline: bool,
-    /// Today's; offline the receipt's.
+    /// The current checkpoint, or the receipt's checkpoint when offline.
     checkpoint: Signed,
-    /// The file of whose keys a majority has signed it. `None`: its keys are taken on trust.
+    /// The file that pins the keys, a majority of which signed the checkpoint. `None` if the checkpoint's own keys were
+    /// trusted.
     pub keys_from: Option<String>,
-    /// `None`: the voters are the pinned ones.
+    /// The membership change, or `None` if the voters match the pinned keys.
     pub members: Option<Members>,
     files: Vec<Compared>,
     pub receipts: Vec<Claim>,
-    /// How many partitions were split off since the files were saved: their later writes were compared with nothing.
+    /// Number of partitions split off since the files were saved. Their writes after the split were not verified.
     pub new_partitions: usize,
     /// The file that was written.
     pub saved: Option<String>,
-    /// The file that was to be replaced, and is kept.
+    /// The file that was left unchanged even though `--save` named it.
     pub not_replaced: Option<String>,
 }
 
-/// A checkpoint, and who has signed it.
+/// A checkpoint and its signers.
 #[derive(Serialize)]
 pub struct Signed {
     origin: String,
@@ -61,12 +63,12 @@ pub struct Signed {
     root: String,
     signed_by: Vec<String>,
     voters: usize,
-    /// Those of the other partitions.
+    /// The checkpoints of the other partitions.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     others: Vec<Signed>,
 }
 
-/// How the voters differ from the pinned ones.
+/// The difference between the current and the pinned voters.
 #[derive(Serialize)]
 pub struct Members {
     added: Vec<String>,
@@ -74,31 +76,31 @@ pub struct Members {
     voters: usize,
 }
 
-/// A file that was held against today's history.
+/// The result of comparing a file with the current history.
 #[derive(Serialize)]
 pub struct Compared {
     file: String,
     size: u64,
-    /// How many of its newest entries are not proved to be in today's history.
+    /// Number of the file's newest entries that are not proved to be in the current history.
     unchecked_entries: u64,
-    /// Whether its chains have not grown since.
+    /// Whether the chains have not grown since the file was saved.
     #[serde(skip)]
     is_newest: bool,
 }
 
-/// What a receipt proves.
+/// The write that a receipt proves.
 #[derive(Serialize)]
 pub struct Claim {
     revision: Decimal,
     leaf: u64,
     #[serde(serialize_with = "in_base64")]
     writes: Option<Vec<Written>>,
-    /// Whether its leaf is proved to be in the report's checkpoint.
+    /// Whether the write's leaf is proved to be in the report's checkpoint.
     pub is_in_checkpoint: bool,
 }
 
 impl Signed {
-    /// Of evidence that was verified.
+    /// Summarises evidence that has already been verified.
     pub fn of(evidence: &Evidence) -> Signed {
         let checkpoint = evidence.checkpoint();
         let signers = evidence.verify().unwrap_or_default();
@@ -133,14 +135,15 @@ impl Members {
 
     fn lines(&self) -> Vec<String> {
         let mut lines = vec![format!("Members have changed. Voters now: {}", self.voters)];
-        lines.extend(self.added.iter().map(|key| format!("  new:  {key}")));
-        lines.extend(self.removed.iter().map(|key| format!("  gone: {key}")));
+        lines.extend(self.added.iter().map(|key| format!("  added:   {key}")));
+        lines.extend(self.removed.iter().map(|key| format!("  removed: {key}")));
         lines
     }
 }
 
 impl Compared {
-    /// `proved`: how many of its entries today's history begins with. `today`: how many its chains have now.
+    /// Creates the result for a file. `proved` is the number of its entries proved to be a prefix of the current
+    /// history, and `current` is the total size of its chains now.
     pub fn of(kept: &Kept, proved: u64, today: u64) -> Compared {
         let sizes = kept.evidence.chains().map(|chain| chain.checkpoint().size);
         let size = sizes.fold(0, u64::saturating_add);
@@ -163,7 +166,7 @@ impl Compared {
         }
         format!(
             "History begins with {} of the {all} of {file}. NOT CHECKED: the newest {}.\n  \
-             The node says that it has pruned their leaves. A rewrite of just these would not be seen.",
+             The node reports that it has pruned their leaves. A rewrite of only these entries would go undetected.",
             thousands(self.proved()),
             self.unchecked_entries
         )
@@ -171,7 +174,7 @@ impl Compared {
 }
 
 impl Claim {
-    /// Of a receipt that was verified against the report's checkpoint.
+    /// Summarises a receipt that has been verified against the report's checkpoint.
     pub fn of(receipt: &Receipt) -> Claim {
         Claim {
             revision: Decimal(receipt.revision),
@@ -184,10 +187,10 @@ impl Claim {
     fn lines(&self) -> Vec<String> {
         let mut first = format!("Revision {} is entry {}", self.revision, self.leaf);
         if !self.is_in_checkpoint {
-            first.push_str(" of the receipt's own checkpoint, and among those NOT CHECKED today");
+            first.push_str(" of the receipt's own checkpoint, and was NOT CHECKED against the current history");
         }
         let Some(writes) = &self.writes else {
-            return vec![first + ". The receipt does not say what it wrote."];
+            return vec![first + ". The receipt does not include the written data."];
         };
         let write = |Written { key, value }: &Written| match value {
             None => format!("  del {}", readable(key)),
@@ -201,7 +204,7 @@ impl Claim {
 }
 
 impl Report {
-    /// Of a checkpoint alone.
+    /// Creates a report that contains only a checkpoint.
     pub fn new(checkpoint: Signed) -> Report {
         Report {
             verdict: Verdict::Ok,
@@ -217,7 +220,7 @@ impl Report {
         }
     }
 
-    /// Of a new file.
+    /// Creates the report for a newly saved file.
     pub fn of_saved(checkpoint: Signed, receipt: Option<Claim>, file: &Path) -> Report {
         Report { receipts: Vec::from_iter(receipt), saved: Some(file.display().to_string()), ..Report::new(checkpoint) }
     }
@@ -233,7 +236,7 @@ impl Report {
         self.files.push(file);
     }
 
-    /// Prints it, and returns the exit code of its verdict.
+    /// Prints the report and returns the exit code for its verdict.
     pub fn show(&self, format: Format) -> Result<Exit, Failure> {
         let shown = match format {
             Format::Table => output::line(&self.lines().join("\n")),
@@ -251,33 +254,33 @@ impl Report {
     fn lines(&self) -> Vec<String> {
         let mut lines = Vec::from(self.checkpoint.lines());
         lines.push(match &self.keys_from {
-            Some(file) => format!("Keys: a majority of those in {file} has signed"),
-            None if self.is_offline => "Keys: the receipt's own; --since FILE holds them against yours".into(),
-            None => "Keys: as the node tells them, taken on trust".into(),
+            Some(file) => format!("Keys: signed by a majority of the keys pinned in {file}"),
+            None if self.is_offline => "Keys: from the receipt itself; use --since FILE to check them against your pinned keys".into(),
+            None => "Keys: reported by the node and trusted without verification".into(),
         });
         if let Some(members) = &self.members {
             lines.extend(members.lines());
             if self.saved.is_none() {
-                lines.push("  If that was you, pin the new keys: --save to a new file, and go on with that.".into());
+                lines.push("  If you made this change, pin the new keys: --save to a new file, and use that file from now on.".into());
             }
         }
         lines.extend(self.files.iter().map(Compared::line));
         if self.new_partitions > 0 && self.saved.is_none() {
             lines.push(format!(
-                "Partitions that are new since: {}. --save FILE keeps their checkpoints, too.",
+                "New partitions: {}. Use --save FILE to save their checkpoints too.",
                 self.new_partitions
             ));
         }
         lines.extend(self.files.iter().find(|file| file.is_newest).map(|file| {
-            format!("Nothing was added since {}. If something was written, this node hides it.", file.file)
+            format!("Nothing was added since {}. If there were writes, this node is hiding them.", file.file)
         }));
         lines.extend(self.receipts.iter().flat_map(Claim::lines));
         lines.extend(self.saved.iter().map(|file| format!("Saved: {file}")));
         lines.extend(self.not_replaced.iter().map(|file| {
             if self.members.is_some() {
-                return format!("Not saved: {file} keeps its keys.");
+                return format!("Not saved: the keys pinned in {file} were not replaced.");
             }
-            format!("Not saved: {file} is the only evidence of those entries. Keep it, and --save to another file.")
+            format!("Not saved: {file} is the only evidence of the unchecked entries. Keep it, and --save to another file.")
         }));
         lines.extend(self.last_line().map(str::to_owned));
         lines
@@ -287,11 +290,11 @@ impl Report {
         if self.verdict == Verdict::Partial {
             Some("PARTLY VERIFIED")
         } else if self.is_offline {
-            Some("VERIFIED offline: today's history was not looked at")
+            Some("VERIFIED offline: the current history was not checked")
         } else if !self.files.is_empty() {
             Some("VERIFIED")
         } else if self.saved.is_none() {
-            Some("Nothing was compared. Keep a checkpoint with --save FILE, and name it later with --since FILE.")
+            Some("Nothing was compared. Save a checkpoint with --save FILE, and verify it later with --since FILE.")
         } else {
             None
         }

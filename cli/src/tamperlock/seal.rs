@@ -1,4 +1,4 @@
-//! The command `tamperlock seal`.
+//! The `tamperlock seal` command.
 
 use super::status::{get_status, short};
 use super::watch::{copies, rebuilt_since, watch};
@@ -15,25 +15,25 @@ use std::collections::BTreeMap;
 use std::ops::ControlFlow;
 use std::time::{Duration, Instant};
 
-/// Seals all groups.
+/// Seal all groups.
 #[derive(Args)]
 pub struct Seal {
-    /// Gives up waiting after so long.
+    /// Maximum time to wait.
     #[arg(long, default_value = "10m", value_parser = crate::long_duration, allow_hyphen_values = true)]
     limit: Duration,
 }
 
-/// How far a group's copies are with a seal.
+/// The progress of a seal across the replicas of one group.
 #[derive(Default)]
 struct Tally {
     group: u64,
     /// The nodes that have computed each root.
     roots: BTreeMap<Hash, Vec<String>>,
-    /// Nodes that will compute none: they are in quarantine, or were rebuilt meanwhile.
+    /// Nodes that will not compute a root, because they are quarantined or were rebuilt in the meantime.
     out: Vec<String>,
-    /// Nodes of which nothing is heard.
+    /// Nodes that are not reporting.
     silent: Vec<String>,
-    /// Nodes that are at it.
+    /// Nodes that are still computing their root.
     working: Vec<String>,
 }
 
@@ -47,7 +47,7 @@ impl Seal {
         let began = Instant::now();
         let look = |status: v1::TrustStatus| {
             let tallies: Vec<Tally> = seals.iter().map(|seal| Tally::of(seal, &before, &status)).collect();
-            // A node that is down is waited for as long as for an answer.
+            // Wait at most one request timeout for a node that is down.
             let is_patient = began.elapsed() < connection.timeout();
             match tallies.iter().find_map(|tally| tally.awaited(is_patient)) {
                 Some(awaited) => ControlFlow::Continue(awaited),
@@ -59,9 +59,9 @@ impl Seal {
             Err(exit) => return Ok(exit),
         };
         let (exit, verdict) = if tallies.iter().any(|tally| tally.roots.len() > 1) {
-            (Exit::Unwell, "The nodes' data DIFFERS: maree-db-cli tamperlock status says what follows.")
+            (Exit::Unwell, "The nodes' data DIFFERS. For the next steps, run: maree-db-cli tamperlock status")
         } else if tallies.is_empty() || !tallies.iter().all(Tally::is_whole) {
-            (Exit::Degraded, "Not all nodes were compared: maree-db-cli tamperlock status says why.")
+            (Exit::Degraded, "Not all nodes were compared. For the reason, run: maree-db-cli tamperlock status")
         } else {
             (Exit::Done, "All nodes have the same data.")
         };
@@ -79,7 +79,7 @@ impl Seal {
 impl Tally {
     fn of(seal: &v1::SealBegun, before: &v1::TrustStatus, now: &v1::TrustStatus) -> Tally {
         let copies = copies(now, seal.group);
-        // Nodes tell of their last seal only: a later one takes the place of this one.
+        // Nodes report only their latest seal, so a later seal supersedes the requested one.
         let size = copies.iter().map(|copy| copy.seal_size).fold(seal.size, u64::max);
         let mut tally = Tally { group: seal.group, ..Tally::default() };
         for copy in copies {
@@ -96,11 +96,11 @@ impl Tally {
         tally
     }
 
-    /// `None`: no further root is to be expected.
+    /// Describes the roots that are still outstanding, or returns `None` if no more are expected.
     fn awaited(&self, waits_for_silent: bool) -> Option<String> {
         let silent = self.silent.iter().filter(|_| waits_for_silent);
         let nodes: Vec<&str> = self.working.iter().chain(silent).map(String::as_str).collect();
-        (!nodes.is_empty()).then(|| format!("group {}: no root yet of {}", self.group, nodes.join(", ")))
+        (!nodes.is_empty()).then(|| format!("group {}: no root yet from {}", self.group, nodes.join(", ")))
     }
 
     fn is_whole(&self) -> bool {
@@ -110,7 +110,7 @@ impl Tally {
     fn text(&self) -> String {
         let roots = self.roots.iter().map(|(root, nodes)| (format!("root {}", short(root)), nodes));
         let others =
-            [("no root, in quarantine or rebuilt".into(), &self.out), ("no root, not heard from".into(), &self.silent)];
+            [("no root, in quarantine or rebuilt".into(), &self.out), ("no root, not responding".into(), &self.silent)];
         let parts = roots.chain(others).filter(|(_, nodes)| !nodes.is_empty());
         parts.map(|(what, nodes)| format!("Group {}: {what}: {}\n", self.group, nodes.join(", "))).collect()
     }

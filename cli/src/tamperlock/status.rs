@@ -1,4 +1,4 @@
-//! The command `tamperlock status`.
+//! The `tamperlock status` command.
 
 use crate::failure::{Exit, Failure};
 use crate::kv::base64;
@@ -10,7 +10,7 @@ use mareedb_client::Connection;
 use mareedb_client::Repeat;
 use std::time::{Duration, SystemTime};
 
-/// Requests the state of TamperLock, as a node sees it.
+/// Requests the TamperLock status as seen by one node.
 pub async fn get_status(connection: &Connection) -> Result<v1::TrustStatus, Failure> {
     let asked = connection
         .call(Repeat::Read, async |channel, _| Connection::trust(channel).status(v1::TrustStatusRequest {}).await);
@@ -26,12 +26,12 @@ pub async fn run(connection: &Connection, format: Format) -> Result<Exit, Failur
     output::verdict(shown, exit_code(&status))
 }
 
-/// Whether a copy is known to have the history of the others.
+/// Returns whether a replica's history is known to match that of the other replicas.
 pub fn agrees(copy: &v1::ChainCopy) -> bool {
     matches!(copy.agreement.parse(), Ok(Agreement::Equal | Agreement::Behind))
 }
 
-/// The beginning of a root, which is enough for people to tell two apart.
+/// Abbreviates a root hash for display.
 pub fn short(root: &[u8]) -> String {
     base64(root).chars().take(12).collect()
 }
@@ -52,7 +52,7 @@ fn exit_code(status: &v1::TrustStatus) -> Exit {
 
 fn screen(status: &v1::TrustStatus) -> String {
     let (state, node) = (status.state.to_uppercase(), &status.observed_by);
-    let mut out = format!("TamperLock: {state}, as {node} sees it\n{}\n", status.text);
+    let mut out = format!("TamperLock: {state}, as seen by {node}\n{}\n", status.text);
     for chain in &status.groups {
         out.push_str(&format!("\nGroup {} ({}): {}\n", chain.group, chain.kind, chain.origin));
         let mut rows = vec![["NODE", "HISTORY", "ENTRIES", "ROOT", "NOTES"].map(String::from).into()];
@@ -65,9 +65,9 @@ fn screen(status: &v1::TrustStatus) -> String {
 
 fn row(copy: &v1::ChainCopy) -> Vec<String> {
     let notes = [
-        (!copy.is_voter, "no vote"),
+        (!copy.is_voter, "non-voting"),
         (copy.is_sealing, "sealing"),
-        (copy.is_unconfirmed, "a copy that no seal has confirmed yet"),
+        (copy.is_unconfirmed, "not yet confirmed by a seal"),
     ];
     let notes = notes.into_iter().filter_map(|(holds, note)| holds.then_some(note));
     vec![
@@ -82,12 +82,12 @@ fn row(copy: &v1::ChainCopy) -> Vec<String> {
 fn remarks(chain: &v1::Chain) -> Vec<String> {
     let mut lines = vec![match &chain.seal {
         Some(seal) => format!(
-            "Last seal: {}, {} of {} nodes have its root",
+            "Last seal: {}, {} of {} nodes agree",
             time(seal.at_unix_ms),
             seal.agreeing,
             chain.nodes.len()
         ),
-        None => "Last seal: none that this node knows of".into(),
+        None => "Last seal: none known to this node".into(),
     }];
     if chain.oldest_leaf > 0 {
         lines.push(format!("Pruned: leaves before entry {}", chain.oldest_leaf));
@@ -100,7 +100,8 @@ fn remarks(chain: &v1::Chain) -> Vec<String> {
         } else {
             format!(
                 "No majority agrees {place}: {nodes}\n  \
-                 Nobody is touched. Decide whom you trust: maree-db-cli tamperlock rebuild NODE --group {} --from NODE",
+                 No replica is changed automatically. Rebuild from a node that you trust: \
+                 maree-db-cli tamperlock rebuild NODE --group {} --from NODE",
                 chain.group
             )
         });
@@ -109,18 +110,18 @@ fn remarks(chain: &v1::Chain) -> Vec<String> {
         let node = &copy.node;
         if let Some(quarantine) = &copy.quarantine {
             let (since, cause) = (time(quarantine.since_unix_ms), &quarantine.cause_text);
-            lines.push(format!("{node} is in quarantine since {since}: {cause}\n  {}", quarantine.healing_text));
+            lines.push(format!("{node} has been in quarantine since {since}: {cause}\n  {}", quarantine.healing_text));
         }
         if let Some(rebuilt) = &copy.last_rebuild {
             let (at, cause, files) = (time(rebuilt.at_unix_ms), &rebuilt.cause_text, &rebuilt.old_files);
-            lines.push(format!("{node} was rebuilt at {at}: {cause}\n  Its old files: {files}"));
+            lines.push(format!("{node} was rebuilt at {at}: {cause}\n  Old files: {files}"));
         }
     }
     lines
 }
 
 fn time(unix_ms: u64) -> String {
-    /// The end of the year 9999, beyond which RFC 3339 has no text.
+    /// The end of the year 9999, the latest time that RFC 3339 can represent.
     const LAST_MS: u64 = 253_402_300_799_999;
     let at = SystemTime::UNIX_EPOCH + Duration::from_millis(unix_ms.min(LAST_MS));
     humantime::format_rfc3339_seconds(at).to_string()

@@ -1,7 +1,7 @@
-//! The command `tamperlock verify`: holds today's history against the files that a client has kept.
+//! The `tamperlock verify` command, which checks the current history against files that a client has saved.
 //!
-//! Two things must hold. Hashes show that today's history begins with the kept one. Signatures of the pinned keys show that it is the
-//! cluster's history, and not something that the answering node has appended on its own.
+//! Verification has two parts. Hashes prove that the saved history is a prefix of the current one. Signatures by the
+//! pinned keys prove that the current history is the cluster's, and was not extended by the responding node alone.
 
 use super::fetch::{self, FIRST_PARTITION, group_of};
 use super::files::{Kept, Target};
@@ -19,19 +19,19 @@ use serde_json::json;
 use std::collections::BTreeSet;
 use std::path::PathBuf;
 
-/// Verifies proofs.
+/// Verify proofs.
 #[derive(Args)]
 pub struct Verify {
-    /// A checkpoint or receipt of earlier: history must begin with it, and a majority of its keys must sign.
+    /// Earlier checkpoint or receipt. The current history must extend it and be signed by a majority of its keys.
     #[arg(long, value_name = "FILE")]
     since: Option<PathBuf>,
-    /// A receipt: its write must be in the history. With --since, that file's keys are the trusted ones.
+    /// Receipt whose write must be in the history. With --since, the keys in that file are trusted instead.
     #[arg(long, value_name = "FILE")]
     receipt: Option<PathBuf>,
-    /// Saves today's checkpoint and keys once they are verified: to the file of --since, or to a new one.
+    /// Save the current checkpoint and keys after verification, to the --since file or to a new file.
     #[arg(long, value_name = "FILE")]
     save: Option<PathBuf>,
-    /// Asks no node: verifies the receipt in itself.
+    /// Verify only the receipt itself, without contacting a node.
     #[arg(long, requires = "receipt", conflicts_with = "save")]
     offline: bool,
 }
@@ -53,7 +53,7 @@ impl Verify {
             };
             let text = failure.text();
             let problem = text.trim_start_matches("error: ").trim_end();
-            // The failure that counts is the first one.
+            // Ignore output errors, so that the verification failure is the one returned.
             let _ = output::json(&json!({"verdict": verdict, "problem": problem}));
         }
         Err(failure)
@@ -75,16 +75,17 @@ fn load_receipt(path: PathBuf) -> Result<Kept, Failure> {
     let kept = Kept::load(path)?;
     if kept.evidence.receipt.is_none() {
         let path = kept.path.display();
-        return Err(Failure::Usage(format!("{path} is a checkpoint, not a receipt: name it with --since")));
+        return Err(Failure::Usage(format!("{path} is a checkpoint, not a receipt: pass it with --since")));
     }
     Ok(kept)
 }
 
-/// Only a checkpoint that is verified in this run is replaced: else a rewritten history could take the place of the true one.
+/// Prepares the `--save` file. Only a checkpoint that this run verifies may be overwritten. Otherwise a rewritten
+/// history could replace the genuine one.
 fn target(path: PathBuf, since: Option<&Kept>) -> Result<Target, Failure> {
     match since.filter(|kept| kept.evidence.receipt.is_none() && kept.is_at(&path)) {
         Some(kept) => Target::replacing(kept),
-        None => Target::new(path, "--save replaces only the checkpoint file of --since"),
+        None => Target::new(path, "--save overwrites only the checkpoint file passed with --since"),
     }
 }
 
@@ -96,14 +97,14 @@ fn offline(receipt: &Kept, since: Option<&Kept>) -> Result<Report, Failure> {
         let shown = receipt.evidence.checkpoint();
         for chain in since.evidence.chains() {
             let kept = chain.checkpoint();
-            // Either may be the later one.
+            // Either checkpoint may be the newer one, so different sizes are not an error.
             if !kept.has_cluster_of(shown) || (&kept.origin, kept.size) == (&shown.origin, shown.size) {
                 chain.admits(shown).map_err(|why| contradicts(since, &why))?;
             }
         }
         let Some(pinned) = &since.evidence.keys else {
             let path = since.path.display();
-            return Err(Failure::Usage(format!("{path} pins no keys, so it is of no use with --offline")));
+            return Err(Failure::Usage(format!("{path} pins no keys, so it cannot be used with --offline")));
         };
         check_signers(since, pinned, &receipt.evidence)?;
         report.keys_from = Some(since.path.display().to_string());
@@ -111,12 +112,13 @@ fn offline(receipt: &Kept, since: Option<&Kept>) -> Result<Report, Failure> {
     Ok(report)
 }
 
-/// The keys of the first file that pins any are the trusted ones.
+/// Verifies `files` against the cluster. The trusted keys come from the first file that pins any.
 async fn online(connection: &Connection, files: &[Kept], target: Option<Target>) -> Result<Report, Failure> {
     let first = files.first().map(|kept| &kept.evidence);
     let group = first.map_or(FIRST_PARTITION, group_of);
     let (mut today, mut partitions) = fetch::checkpoint(connection, group).await?;
-    // A checkpoint of the keys covers all partitions, also when it is saved from a receipt. One of another group stays alone.
+    // A checkpoint of the keyspace covers all partitions, even when it is saved from a receipt. A checkpoint of another
+    // group covers only that group.
     let is_receipt = first.is_some_and(|first| first.receipt.is_some());
     let is_of_keys = first.is_none_or(|first| first.chains().any(|chain| group_of(chain) == FIRST_PARTITION));
     let covers_all = if is_receipt { target.is_some() } else { is_of_keys };
@@ -127,7 +129,7 @@ async fn online(connection: &Connection, files: &[Kept], target: Option<Target>)
     let mut groups: BTreeSet<u32> = chains.map(group_of).collect();
     let new_partitions = partitions.difference(&groups).count();
     groups.append(&mut partitions);
-    // A proof that cannot be had must not hide another one that is broken.
+    // Collect all failures, so that an unavailable proof cannot hide a broken one.
     let mut failures = fetch::add_others(connection, &mut today, groups).await;
     let mut report = Report::new(Signed::of(&today));
     report.new_partitions = if files.is_empty() { 0 } else { new_partitions };
@@ -136,14 +138,14 @@ async fn online(connection: &Connection, files: &[Kept], target: Option<Target>)
     for kept in files {
         let compared = compare(connection, kept, &today, &mut failures).await;
         report.add(compared, kept.evidence.receipt.as_ref());
-        // Anybody can add a leaf to a true anchor. Then only the signatures tell.
+        // Anyone can append a leaf to a genuine anchor. For an unchecked entry, only the signatures reveal a forgery.
         let is_unchecked =
             kept.evidence.receipt.is_some() && report.receipts.last().is_some_and(|it| !it.is_in_checkpoint);
         if let Some((pinning, keys)) = pinned.filter(|_| is_unchecked)
             && keys.verify(&kept.evidence.note).is_err()
         {
             failures.push(Failure::Unproved(format!(
-                "the write of {} is among the pruned entries, and no majority of the keys in {} has signed it\nIt is forged, or of members that were replaced since: then give a file that pins those.",
+                "the write in {} is among the pruned entries, and is not signed by a majority of the keys in {}\nThe receipt is forged, or its signers have since been replaced. In that case, use a file that pins their keys.",
                 kept.path.display(), pinning.path.display()
             )));
         }
@@ -153,7 +155,7 @@ async fn online(connection: &Connection, files: &[Kept], target: Option<Target>)
         report.keys_from = Some(kept.path.display().to_string());
         match today.keys.as_ref().and_then(|keys| pinned.change_to(keys)) {
             Some(change) => report.members = Some(Members::of(&change)),
-            // The node may lack a key that is pinned.
+            // Keep the pinned keys, because the node may not know all of them.
             None => {
                 today.keys = Some(pinned.clone());
                 for other in &mut today.others {
@@ -167,7 +169,8 @@ async fn online(connection: &Connection, files: &[Kept], target: Option<Target>)
         return Err(worst);
     }
     match target {
-        // The list of voters is not signed: one node could put its own keys in their place, while a timer sees success.
+        // The voter list is not signed. A single node could substitute its own keys while a scheduled job reports
+        // success.
         Some(target) if target.replaces() && report.members.is_some() => {
             report.verdict = Verdict::Partial;
             report.not_replaced = Some(target.path().display().to_string());
@@ -186,7 +189,7 @@ async fn online(connection: &Connection, files: &[Kept], target: Option<Target>)
     Ok(report)
 }
 
-/// Holds each chain of a file against today's, as far as those could be had.
+/// Compares each chain in a file with its current checkpoint, skipping those that could not be fetched.
 async fn compare(connection: &Connection, kept: &Kept, today: &Evidence, failures: &mut Vec<Failure>) -> Compared {
     let pairs = kept.evidence.chains().filter_map(|chain| {
         let today = today.chains().find(|today| group_of(today) == group_of(chain))?;
@@ -205,7 +208,8 @@ async fn compare(connection: &Connection, kept: &Kept, today: &Evidence, failure
     Compared::of(kept, proved, today_size)
 }
 
-/// How many entries of a file's chain today's history is proved to begin with: all, or those up to its anchor if the node has pruned the rest.
+/// Returns how many entries of a saved chain are proved to be a prefix of the current history: all of them, or those up
+/// to the anchor if the node has pruned the rest.
 async fn proved_entries(
     connection: &Connection,
     kept: &Kept,
@@ -235,13 +239,13 @@ async fn proved_entries(
         }
     }
     Err(Failure::Unproved(format!(
-        "the node says that it has pruned the leaves that {} needs, so none of its {size} entries was checked\n\
-         Another node may still have them: name it with --endpoint. storage.proofs_bytes says how many are kept.",
+        "the node reports that it has pruned the leaves that {} needs, so none of its {size} entries was checked\n\
+         Another node may still have them: try it with --endpoint. storage.proofs_bytes sets how many are retained.",
         kept.path.display()
     )))
 }
 
-/// Verifies that a majority of the pinned keys has signed a checkpoint that came with keys of its own.
+/// Verifies that a majority of the pinned keys signed a checkpoint, regardless of the keys presented with it.
 fn check_signers(kept: &Kept, pinned: &Keys, shown: &Evidence) -> Result<(), Failure> {
     let (signed, voters) = match pinned.verify(&shown.note) {
         Ok(_) => return Ok(()),
@@ -249,16 +253,16 @@ fn check_signers(kept: &Kept, pinned: &Keys, shown: &Evidence) -> Result<(), Fai
         Err(other) => return Err(contradicts(kept, &other)),
     };
     let file = kept.path.display();
-    let few = format!("only {signed} of the {voters} voters that {file} pins have signed the checkpoint");
+    let few = format!("only {signed} of the {voters} voters pinned in {file} have signed the checkpoint");
     if shown.keys.as_ref().is_some_and(|keys| pinned.has_majority_in(keys)) {
         return Err(Failure::Unproved(format!(
-            "{few}\nEnough of them may still be members. Try again when they are back: maree-db-cli cluster status"
+            "{few}\nEnough of them may still be members. Retry when they are back online: maree-db-cli cluster status"
         )));
     }
     Err(Failure::Broken(format!(
         "{few}, and too few of them are still members\n\
-         Somebody poses as the cluster, unless you have replaced these members yourself.\n\
-         If you have, keep {file}, and pin the new keys in another file: maree-db-cli tamperlock checkpoint FILE"
+         Unless you replaced these members yourself, the cluster is being impersonated.\n\
+         If you did, keep {file} and pin the new keys in another file: maree-db-cli tamperlock checkpoint FILE"
     )))
 }
 
@@ -266,10 +270,10 @@ fn contradicts(kept: &Kept, why: &Broken) -> Failure {
     let file = kept.path.display();
     let advice = match why {
         Broken::OtherOrigin { .. } => {
-            "Check --endpoint. If that is right, the cluster was recovered, restored or set up anew, each of which \
-             gives it a new id (docs/receipts.md), or the file is of another one."
+            "Check --endpoint. If it is correct, the cluster was recovered, restored or recreated, each of which \
+             gives it a new id (docs/receipts.md), or the file is from another cluster."
         }
-        _ => "Ask each node with --endpoint, and see: maree-db-cli tamperlock status",
+        _ => "Verify against each node with --endpoint, and check: maree-db-cli tamperlock status",
     };
-    Failure::Broken(format!("{why}\nKeep {file}: it is the evidence.\n{advice}"))
+    Failure::Broken(format!("{why}\nKeep {file} as evidence.\n{advice}"))
 }

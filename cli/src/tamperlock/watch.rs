@@ -1,4 +1,4 @@
-//! Follows a seal or a rebuild in the status, until it ends.
+//! Polls the TamperLock status until a seal or rebuild completes.
 
 use super::status::get_status;
 use crate::failure::{Exit, Failure};
@@ -9,25 +9,25 @@ use mareedb_client::Connection;
 use std::ops::ControlFlow;
 use std::time::Duration;
 
-/// Time between two looks.
+/// Time between polls.
 const INTERVAL: Duration = Duration::from_millis(200);
 
-/// Looks at the status until `look` breaks, and returns its value. Until then `look` says what it waits for.
+/// Polls the status until `check` returns `Break`, and returns that value. `Continue` carries a progress message.
 ///
-/// `Ok(Err(_))`: the limit has passed or Ctrl-C was pressed, which has been told.
+/// If `limit` expires or the user presses Ctrl-C, prints an error and returns `Ok(Err(exit))`.
 pub async fn watch<T>(
     connection: &Connection,
     limit: Duration,
     mut look: impl FnMut(v1::TrustStatus) -> ControlFlow<T, String>,
 ) -> Result<Result<T, Exit>, Failure> {
-    let mut awaited = String::from("the first answer");
+    let mut awaited = String::from("no response yet");
     let looking = async {
         let mut progress = Progress::new();
         loop {
             awaited = match get_status(connection).await.map(&mut look) {
                 Ok(ControlFlow::Break(end)) => return Ok(end),
                 Ok(ControlFlow::Continue(awaited)) => awaited,
-                Err(Failure::NoConnection(_)) => "no node answers".into(),
+                Err(Failure::NoConnection(_)) => "no node is responding".into(),
                 Err(Failure::Api(error)) if error.retryable => error.message,
                 Err(other) => return Err(other),
             };
@@ -41,18 +41,18 @@ pub async fn watch<T>(
         () = tokio::time::sleep(limit) => Exit::Degraded,
     };
     output::to_stderr(&format!(
-        "error: gave up waiting: {awaited}\n       The nodes go on: maree-db-cli tamperlock status shows it.\n"
+        "error: gave up waiting: {awaited}\n       The operation continues. To follow it, run: maree-db-cli tamperlock status\n"
     ));
     Ok(Err(exit))
 }
 
-/// A group's copies.
+/// Returns the replicas of a group.
 pub fn copies(status: &v1::TrustStatus, group: u64) -> &[v1::ChainCopy] {
     let chain = status.groups.iter().find(|chain| chain.group == group);
     chain.map_or(&[], |chain| &chain.nodes)
 }
 
-/// The last rebuild of a copy, if that came after the status `before`.
+/// Returns a replica's last rebuild if it happened after the status `before` was fetched.
 pub fn rebuilt_since<'a>(before: &v1::TrustStatus, group: u64, copy: &'a v1::ChainCopy) -> Option<&'a v1::Rebuilt> {
     let earlier = copies(before, group).iter().find(|was| was.node == copy.node);
     let earlier = earlier.and_then(|was| was.last_rebuild.as_ref());

@@ -1,6 +1,6 @@
-//! The licence: a text file that says who may use Maree-DB for what, signed by its vendor.
+//! The licence file: a text signed by the vendor that states who may use Maree-DB and for which features.
 //!
-//! Nothing is behind it. A node shows it and does nothing else with it, whatever it says, and never asks anybody on a network.
+//! The licence is not enforced. A node only displays it, whatever its terms, and never contacts a licence server.
 
 mod text;
 
@@ -13,55 +13,55 @@ use std::time::{Duration, SystemTime};
 pub use ed25519_dalek::SigningKey;
 pub use text::BYTES_MAX;
 
-/// The public keys of the vendor, a line each.
+/// The vendor's public keys, one per line.
 const PUBLIC_KEYS: &str = include_str!("../public-keys.txt");
 const TITLE: &str = "Maree-DB licence";
-/// What is signed begins with it, so that no signature for another purpose is one of a licence.
+/// Prefix of the signed message, so that a signature made for another purpose is never valid for a licence.
 const PURPOSE: &str = "maree-db licence 1";
 const NEVER: &str = "never";
 const UNLIMITED: &str = "unlimited";
-/// Of 64 bytes in base64.
+/// Length of a 64-byte signature in base64.
 const SIGNATURE_LETTERS: usize = 88;
 const DAY: Duration = Duration::from_secs(86_400);
 
-/// What a licence says.
+/// The terms of a licence.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Licence {
-    /// Its number at the vendor.
+    /// The vendor's identifier for the licence.
     pub id: String,
-    /// Whose it is.
+    /// Name of the licence holder.
     pub holder: String,
-    /// For how many nodes; `None`: for any number.
+    /// Number of licensed nodes, or `None` if unlimited.
     pub nodes: Option<u32>,
-    /// What it is for, such as `clustering`.
+    /// Licensed features, such as `clustering`.
     pub features: Vec<String>,
-    /// The day on which it was issued, as in `2026-12-31`.
+    /// Issue date, such as `2026-12-31`.
     pub issued: String,
-    /// Its last day; `None`: it never ends.
+    /// Last day of validity, or `None` if the licence never expires.
     pub expires: Option<String>,
 }
 
-/// Why a text is no licence.
+/// The reason that a file is not a valid licence.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Problem {
-    /// It is something else, or incomplete.
+    /// The file is not a licence, or is incomplete.
     Malformed(String),
-    /// Something in it was changed after it had been signed.
+    /// The licence was modified after it was signed.
     Changed,
-    /// It was signed with a key that is none of the vendor's in this release.
+    /// The signing key is not one of the vendor keys in this release.
     UnknownKey(String),
 }
 
 impl fmt::Display for Problem {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Problem::Malformed(why) => write!(f, "this is no licence: {why}"),
+            Problem::Malformed(why) => write!(f, "the file is not a valid licence: {why}"),
             Problem::Changed => {
-                f.write_str("the licence was changed after it was issued, if only by a letter: use the file as it came")
+                f.write_str("the licence was changed after it was issued: use the original, unmodified file")
             }
             Problem::UnknownKey(key) => write!(
                 f,
-                "the licence was signed with the key {key}, which this release does not know: it needs another release, or somebody else has made it"
+                "the licence was signed with the key {key}, which this release does not know: it requires another release, or was not issued by the vendor"
             ),
         }
     }
@@ -69,24 +69,24 @@ impl fmt::Display for Problem {
 
 impl std::error::Error for Problem {}
 
-/// The first moment after a day, as in `2026-12-31`; `None`: there is no such day.
+/// Returns the midnight (UTC) that ends a day such as `2026-12-31`, or `None` if the date is invalid.
 fn end_of(day: &str) -> Option<SystemTime> {
     let midnight = humantime::parse_rfc3339(&format!("{day}T00:00:00Z")).ok()?;
     Some(midnight + DAY)
 }
 
-/// Short name of a public key, by which the right one is found.
+/// Returns the short ID by which a licence refers to its signing key.
 fn key_id(key: &VerifyingKey) -> String {
     let bytes = key.as_bytes()[..4].iter();
     bytes.map(|byte| format!("{byte:02x}")).collect()
 }
 
-/// A public key as a line of `public-keys.txt`.
+/// Formats the public half of `key` as a line of `public-keys.txt`.
 pub fn public_line(key: &SigningKey) -> String {
     BASE64_STANDARD.encode(key.verifying_key().as_bytes())
 }
 
-/// The public keys in a text with a line each; lines that begin with `#` are comments.
+/// Parses one public key per line. Lines that start with `#` are comments.
 fn public_keys(text: &str) -> impl Iterator<Item = VerifyingKey> {
     let lines = text.lines().map(str::trim);
     let keys = lines.filter(|line| !line.is_empty() && !line.starts_with('#'));
@@ -96,10 +96,10 @@ fn public_keys(text: &str) -> impl Iterator<Item = VerifyingKey> {
     })
 }
 
-/// A licence file as plain text, without what editors add.
+/// Returns the text of a licence file with its encoding and whitespace normalised.
 ///
 /// # Errors
-/// It is no text, or too long.
+/// Returns an error if the file is not text or is too long.
 pub fn as_text(bytes: &[u8]) -> Result<String, Problem> {
     let lines = text::lines(bytes).map_err(Problem::Malformed)?;
     Ok(lines.join("\n"))
@@ -110,10 +110,10 @@ fn signed(lines: &[String]) -> Vec<u8> {
 }
 
 impl Licence {
-    /// Reads a licence as people save it, and checks its signature.
+    /// Parses a licence and verifies its signature. Tolerates changes of encoding and whitespace.
     ///
     /// # Errors
-    /// It is no licence, was changed, or comes from somebody else.
+    /// Returns an error if the licence is malformed, was modified or was not signed by the vendor.
     pub fn read(bytes: &[u8]) -> Result<Licence, Problem> {
         Licence::read_with(bytes, PUBLIC_KEYS)
     }
@@ -125,19 +125,19 @@ impl Licence {
             return Err(Problem::Malformed(format!("its first line is not '{TITLE}'")));
         }
         let at = lines.iter().position(|line| line.starts_with("signature:"));
-        let at = at.ok_or_else(|| malformed("it has no signature, so that its end is missing"))?;
+        let at = at.ok_or_else(|| malformed("it has no signature and may be truncated"))?;
         let (said, rest) = lines.split_at(at);
         let value = |name: &str| {
             let mut said = said.iter();
             let value = said.find_map(|line| line.strip_prefix(name)?.strip_prefix(": "));
-            value.ok_or_else(|| Problem::Malformed(format!("it has no line '{name}: ...'")))
+            value.ok_or_else(|| Problem::Malformed(format!("the line '{name}: ...' is missing")))
         };
-        // A mail program may have broken the line, and added a footer.
+        // A mail client may have wrapped the line and appended a footer.
         let signature = rest.concat().replace(' ', "");
         let signature = signature.trim_start_matches("signature:").chars();
         let signature = BASE64_STANDARD.decode(signature.take(SIGNATURE_LETTERS).collect::<String>());
         let signature = signature.ok().and_then(|it| Signature::from_slice(&it).ok());
-        let signature = signature.ok_or_else(|| malformed("its signature is not whole"))?;
+        let signature = signature.ok_or_else(|| malformed("its signature is incomplete"))?;
         let id = value("key")?;
         let key = public_keys(keys).find(|key| key_id(key) == id);
         let key = key.ok_or_else(|| Problem::UnknownKey(id.to_owned()))?;
@@ -147,29 +147,30 @@ impl Licence {
         let licence = Licence {
             id: value("id")?.to_owned(),
             holder: value("holder")?.to_owned(),
-            nodes: nodes.transpose().map_err(|_| malformed("its number of nodes is none"))?,
+            nodes: nodes.transpose().map_err(|_| malformed("its node count is not a number"))?,
             features: value("features")?.split(", ").map(str::to_owned).collect(),
             issued: value("issued")?.to_owned(),
             expires: unless(NEVER, value("expires")?),
         };
         match &licence.expires {
             Some(day) if end_of(day).is_none() => {
-                Err(Problem::Malformed(format!("it expires on '{day}', which is no day")))
+                Err(Problem::Malformed(format!("its expiry date '{day}' is invalid")))
             }
             _ => Ok(licence),
         }
     }
 
-    /// Whether its last day is over.
+    /// Returns whether the last day of validity has passed.
     pub fn has_expired(&self, now: SystemTime) -> bool {
         let end = self.expires.as_deref().and_then(end_of);
         end.is_some_and(|end| now >= end)
     }
 
-    /// The file, signed with this key.
+    /// Returns the text of the licence file, signed with `key`.
     ///
     /// # Errors
-    /// It would not come back as it is: a line break, an empty value, or a day that there is not.
+    /// Returns an error if the licence expires before it is issued, or would not parse back unchanged because of a line
+    /// break, an empty value or an invalid date.
     pub fn issue(&self, key: &SigningKey) -> Result<String, String> {
         let nodes = self.nodes.map(|nodes| nodes.to_string());
         let (features, key_id) = (self.features.join(", "), key_id(&key.verifying_key()));
@@ -183,7 +184,7 @@ impl Licence {
             ("key", &key_id),
         ];
         if self.expires.as_ref().is_some_and(|day| *day < self.issued) {
-            return Err("its last day is before the day on which it is issued".to_owned());
+            return Err("the expiry date is before the issue date".to_owned());
         }
         let mut lines = vec![TITLE.to_owned()];
         lines.extend(values.map(|(name, value)| format!("{name}: {value}")));
@@ -192,7 +193,7 @@ impl Licence {
         let text = lines.join("\n") + "\n";
         match Licence::read_with(text.as_bytes(), &public_line(key)) {
             Ok(read) if read == *self => Ok(text),
-            Ok(_) | Err(Problem::Changed) => Err("a value is empty, or has a line break or needless spaces".to_owned()),
+            Ok(_) | Err(Problem::Changed) => Err("a value is empty, or contains a line break or extra spaces".to_owned()),
             Err(problem) => Err(problem.to_string()),
         }
     }

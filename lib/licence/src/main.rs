@@ -1,4 +1,4 @@
-//! `maree-db-licence`: makes the vendor's key, and licences. It needs no network.
+//! `maree-db-licence` generates the vendor's signing key and issues licences. It works offline.
 
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
@@ -13,7 +13,7 @@ use std::time::SystemTime;
 
 const KEY_TITLE: &str = "Maree-DB licence key, secret";
 
-/// Issues licences of Maree-DB.
+/// Issue Maree-DB licences.
 #[derive(Parser)]
 #[command(name = "maree-db-licence", version)]
 struct Arguments {
@@ -23,32 +23,32 @@ struct Arguments {
 
 #[derive(Subcommand)]
 enum Command {
-    /// Makes a secret key, and prints its public half for lib/licence/public-keys.txt.
+    /// Generate a secret key and print its public key for lib/licence/public-keys.txt.
     Keygen {
-        /// Where the secret key goes. An existing file is not touched.
+        /// Output file for the secret key. An existing file is not overwritten.
         file: PathBuf,
     },
-    /// Prints a licence.
+    /// Sign a licence and print it.
     Issue {
-        /// The secret key.
+        /// File that contains the secret key.
         #[arg(long, value_name = "FILE")]
         key: PathBuf,
-        /// Whose licence it is.
+        /// Name of the licence holder.
         #[arg(long)]
         holder: String,
-        /// Its number in your books.
+        /// Licence number in your records.
         #[arg(long)]
         id: String,
-        /// For how many nodes; without it for any number.
+        /// Number of licensed nodes. Defaults to unlimited.
         #[arg(long)]
         nodes: Option<u32>,
-        /// What it is for; repeatable.
+        /// Licensed feature. May be repeated.
         #[arg(long, value_name = "NAME", default_values = ["clustering"])]
         feature: Vec<String>,
-        /// The day on which it is issued; without it today.
+        /// Issue date. Defaults to today.
         #[arg(long, value_name = "DAY")]
         issued: Option<String>,
-        /// Its last day, as in 2027-12-31; without it the licence never ends.
+        /// Last day of validity, such as 2027-12-31. By default the licence never expires.
         #[arg(long, value_name = "DAY")]
         expires: Option<String>,
     },
@@ -74,7 +74,7 @@ fn read_key(file: &Path) -> Result<SigningKey, String> {
         _ => None,
     };
     let seed: Option<[u8; 32]> = seed.and_then(|seed| seed.try_into().ok());
-    let seed = seed.ok_or_else(|| format!("{} is no key of keygen", file.display()))?;
+    let seed = seed.ok_or_else(|| format!("{} is not a key file created by 'maree-db-licence keygen'", file.display()))?;
     Ok(SigningKey::from_bytes(&seed))
 }
 
@@ -124,11 +124,11 @@ mod tests {
         let mode = std::os::unix::fs::MetadataExt::mode(&fs::metadata(&file).unwrap());
         assert_eq!(mode & 0o777, 0o600);
         assert_eq!(public_line(&read_key(&file).unwrap()) + "\n", public);
-        assert!(keygen(&file).is_err(), "it is not overwritten");
+        assert!(keygen(&file).is_err(), "an existing key must not be overwritten");
         assert!(read_key(Path::new("/dev/null")).is_err());
     }
 
-    /// Licences can be tried as long as no vendor has a key.
+    /// The development key allows licences to be tested until the vendor has a key.
     #[test]
     fn the_development_key_is_valid_until_it_is_deleted() {
         let root = Path::new(env!("CARGO_MANIFEST_DIR"));

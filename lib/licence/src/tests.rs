@@ -129,7 +129,7 @@ proptest! {
         let mut text = licence().issue(&key()).unwrap().into_bytes();
         let at = at % text.len();
         text[at] = to;
-        // One kind of space is as good as another.
+        // Replacing one whitespace character with another leaves the licence valid.
         if let Ok(read) = Licence::read_with(&text, &keys()) {
             prop_assert_eq!(read, licence());
         }

@@ -1,9 +1,9 @@
-//! The lines of a file as people save it: from a mail, by an editor of Windows, with blank lines.
+//! Normalises a licence file that was copied from an email, saved by a Windows editor or padded with blank lines.
 
-/// Longest file that is read.
+/// Maximum size of a licence file in bytes.
 pub const BYTES_MAX: usize = 4_096;
 
-/// UTF-8 with or without a byte-order mark, UTF-16 with one, or else Latin-1.
+/// Decodes UTF-8 (with an optional byte-order mark) or UTF-16 (with one), and falls back to Latin-1.
 fn decode(bytes: &[u8]) -> Option<String> {
     let utf16 = |bytes: &[u8], unit: fn([u8; 2]) -> u16| {
         let pairs = bytes.chunks_exact(2).map(|pair| unit([pair[0], pair[1]]));
@@ -19,14 +19,14 @@ fn decode(bytes: &[u8]) -> Option<String> {
     }
 }
 
-/// The lines that are not blank, with single spaces.
+/// Returns the non-blank lines, trimmed and with runs of whitespace collapsed to one space.
 pub(crate) fn lines(bytes: &[u8]) -> Result<Vec<String>, String> {
     let too_long = || format!("it is longer than {BYTES_MAX} bytes");
     if bytes.len() > BYTES_MAX {
         return Err(too_long());
     }
-    let text = decode(bytes).ok_or("it is no text")?;
-    // UTF-16 may be shorter.
+    let text = decode(bytes).ok_or("it is not text")?;
+    // Check again, because decoding can make the text longer.
     if text.len() > BYTES_MAX {
         return Err(too_long());
     }

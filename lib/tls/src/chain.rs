@@ -1,31 +1,31 @@
-//! When a certificate stops being valid together with the CAs that issued it.
+//! Computes the effective expiry of a certificate, taking its issuing CAs into account.
 //!
-//! The TLS library trusts a CA of the file for ever, because a trust anchor has no validity period.
+//! The TLS library trusts a configured CA indefinitely, because a trust anchor has no validity period.
 
 use crate::{Certificate, provider};
 use rustls::pki_types::{CertificateDer, UnixTime};
 use std::time::Duration;
 use webpki::{EndEntityCert, KeyUsage, anchor_from_trusted_cert};
 
-/// The time in which a certificate is valid, in seconds since 1970.
+/// The validity period of a certificate, in Unix seconds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Validity {
-    /// Its first second.
+    /// Start of the period, inclusive.
     pub from_unix_s: u64,
-    /// Its last second.
+    /// End of the period, inclusive.
     pub until_unix_s: u64,
 }
 
 #[derive(Debug)]
 struct Authority {
     der: CertificateDer<'static>,
-    /// `None`: it cannot be read, as that of a CA in X.509 version 1.
+    /// The validity period, or `None` if it cannot be parsed, as for an X.509 version 1 CA.
     validity: Option<Validity>,
-    /// Whether no other CA of the file has issued it.
+    /// Whether this CA was not issued by another CA in the file.
     is_top: bool,
 }
 
-/// The CAs of a file.
+/// The CA certificates in a PEM file.
 #[derive(Debug)]
 pub(crate) struct Authorities(Vec<Authority>);
 
@@ -47,8 +47,9 @@ impl Authorities {
         Authorities(all.iter().map(authority).collect())
     }
 
-    /// Returns the validity of the certificate that expires first in a chain, whose first certificate is the holder's. Of several paths to
-    /// a CA the one that lasts longest counts. `None`: there is no path at any time.
+    /// Returns the validity of the first certificate to expire in `chain`, which starts with the end-entity
+    /// certificate. If there are several paths to a CA, uses the longest-lived one. Returns `None` if no path is valid
+    /// at any time.
     pub(crate) fn first_to_expire(&self, chain: &[CertificateDer<'_>], usage: KeyUsage) -> Option<Validity> {
         let (own, shown) = chain.split_first()?;
         let own_validity = validity(own)?;
@@ -68,13 +69,14 @@ impl Authorities {
                 let is_valid = |it: &&Authority| it.validity.is_none_or(|own| own.until_unix_s >= end.until_unix_s);
                 let anchors = self.0.iter().filter(|it| it.is_top || !only_top).filter(is_valid);
                 let anchors: Vec<_> = anchors.filter_map(|it| anchor_from_trusted_cert(&it.der).ok()).collect();
-                // A CA may have issued the certificate after its own end.
+                // A CA may have issued the certificate after the CA itself expired.
                 let at =
                     UnixTime::since_unix_epoch(Duration::from_secs(end.until_unix_s.max(own_validity.from_unix_s)));
                 own.verify_for_usage(algorithms, &anchors, &between, at, usage, None, None).is_ok()
             })
         };
-        // A CA of the file may only have the name of an intermediate's issuer, and another key.
+        // Fall back to all CAs as anchors: a CA in the file may have the name of an intermediate's issuer but a
+        // different key.
         last_valid(true).or_else(|| last_valid(false))
     }
 }

@@ -1,4 +1,5 @@
-//! The little DER that the libraries do not offer: other encodings of a signature, and a key with its public part.
+//! Minimal DER support for two tasks that the libraries do not cover: deriving the alternative encodings of a
+//! signature, and adding the public key to a private key.
 
 use rustls::pki_types::{PrivateKeyDer, PrivateSec1KeyDer};
 
@@ -8,21 +9,21 @@ const SEQUENCE: u8 = 0x30;
 /// The tag of the public key in an EC private key (RFC 5915).
 const PUBLIC_KEY: u8 = 0xa1;
 
-/// The orders of the groups of P-256 and P-384 (FIPS 186-4), in words of 128 bits. The CA may sign with either curve.
+/// The group orders of P-256 and P-384 (FIPS 186-4), in 128-bit words. The CA may sign with either curve.
 const ORDERS: [&[u128]; 2] = [
     &[0xffff_ffff_0000_0000_ffff_ffff_ffff_ffff, 0xbce6_faad_a717_9e84_f3b9_cac2_fc63_2551],
     &[u128::MAX, 0xffff_ffff_ffff_ffff_c763_4d81_f437_2ddf, 0x581a_0db2_48b0_a77a_ecec_196a_ccc5_2973],
 ];
 
-/// An encoded value.
+/// A DER-encoded value.
 #[derive(Clone, Copy)]
 struct Element<'a> {
-    /// With its tag and length.
+    /// The full encoding, including the tag and length.
     whole: &'a [u8],
     content: &'a [u8],
 }
 
-/// Splits the first element off; `None`: the bytes do not begin with one.
+/// Splits off the first element. Returns `None` if `bytes` does not start with one.
 fn first(bytes: &[u8]) -> Option<(Element<'_>, &[u8])> {
     let (length, header) = match *bytes.get(1)? {
         short @ ..=0x7f => (usize::from(short), 2),
@@ -55,7 +56,7 @@ fn encode(tag: u8, parts: &[&[u8]]) -> Option<Vec<u8>> {
     Some([header, &content].concat())
 }
 
-/// Returns `order - number` as the content of an integer; `None`: that is not positive.
+/// Returns `order - number` as the content of a DER integer, or `None` if the result is not positive.
 fn negate(number: &[u8], order: &[u128]) -> Option<Vec<u8>> {
     // The leading zero keeps the result positive.
     let mut result: Vec<u8> = [0].into_iter().chain(order.iter().flat_map(|word| word.to_be_bytes())).collect();
@@ -68,10 +69,10 @@ fn negate(number: &[u8], order: &[u128]) -> Option<Vec<u8>> {
     Some(result.split_off(start.checked_sub(usize::from(result[start] >= 0x80))?))
 }
 
-/// Returns the other encodings of a certificate that may verify too.
+/// Returns the alternative encodings of a certificate that may also pass verification.
 ///
-/// An ECDSA signature (r, s) is as valid as (r, n - s), which anybody can compute. The verifier accepts only strict DER, and signatures of
-/// RSA and Ed25519 only in one form, so there are no others.
+/// ECDSA signatures are malleable: anyone can turn (r, s) into the equally valid (r, n - s). There are no other
+/// variants, because the verifier accepts only strict DER and only one form of RSA and Ed25519 signatures.
 pub(crate) fn other_encodings(certificate: &[u8]) -> Vec<Vec<u8>> {
     let with_order = |order: &[u128]| {
         let [signed, algorithm, signature] = fields(certificate)?;
@@ -82,8 +83,8 @@ pub(crate) fn other_encodings(certificate: &[u8]) -> Vec<Vec<u8>> {
     ORDERS.into_iter().filter_map(with_order).collect()
 }
 
-/// Returns an EC private key with the public key of a certificate, which is given as its `SubjectPublicKeyInfo`. The public part is
-/// optional in a key file, but ring needs it, and checks that both parts belong together.
+/// Adds a certificate's public key, given as its `SubjectPublicKeyInfo`, to an EC private key. The public key is
+/// optional in a key file, but ring requires it and checks that the two match.
 pub(crate) fn with_public_key(key: &PrivateKeyDer<'_>, public_key_info: &[u8]) -> Option<PrivateKeyDer<'static>> {
     let inner = match key {
         PrivateKeyDer::Pkcs8(key) => fields::<3>(key.secret_pkcs8_der())?[2].content,

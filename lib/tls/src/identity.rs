@@ -1,4 +1,4 @@
-//! Whom a certificate names: a node or a user of one cluster, by a URI among its alternative names.
+//! Certificate identities. A URI among the subject alternative names identifies a node or user of one cluster.
 
 use crate::Validity;
 use rustls::pki_types::{CertificateDer, UnixTime};
@@ -6,7 +6,7 @@ use std::fmt::{self, Write};
 use std::time::Duration;
 use webpki::{EndEntityCert, KeyUsage};
 
-/// What a name is of.
+/// The kind of an identity.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
     /// A node.
@@ -15,19 +15,19 @@ pub enum Kind {
     User,
 }
 
-/// A node or a user. It is shown as its URI, `mareedb:node:CLUSTER:NAME`.
+/// The identity of a node or user. It is displayed as a URI, such as `mareedb:node:CLUSTER:NAME`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Identity {
-    /// Which of the two.
+    /// Whether this is a node or a user.
     pub kind: Kind,
-    /// `cluster.name`
+    /// The cluster's name (`cluster.name`).
     pub cluster: String,
     /// `cluster.node_id`, or the user's name.
     pub name: String,
 }
 
 impl Identity {
-    /// `None`: the URI is of something else.
+    /// Parses an identity URI. Returns `None` for any other URI.
     pub fn parse(uri: &str) -> Option<Identity> {
         let parts: Vec<&str> = uri.split(':').collect();
         let (kind, cluster, name) = match parts[..] {
@@ -39,7 +39,7 @@ impl Identity {
         (is_name(cluster) && is_name(name)).then(|| Identity { kind, cluster: cluster.into(), name: name.into() })
     }
 
-    /// Its name, if it is of this kind and cluster.
+    /// Returns the name if the identity has the given kind and cluster.
     pub fn name_of(&self, kind: Kind, cluster: &str) -> Option<&str> {
         (self.kind == kind && self.cluster == cluster).then_some(&self.name)
     }
@@ -55,17 +55,17 @@ impl fmt::Display for Identity {
     }
 }
 
-/// What a certificate says. Nothing of it is verified.
+/// The parsed, unverified contents of a certificate.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Certificate {
-    /// `None`: it names nobody, or several.
+    /// The identity, or `None` unless the certificate contains exactly one.
     pub identity: Option<Identity>,
-    /// Its SHA-256, in hexadecimal.
+    /// SHA-256 of the certificate, in hexadecimal.
     pub fingerprint: String,
-    /// The SHA-256 of each other encoding that its holder can make of it without the CA's key.
+    /// SHA-256 of each alternative encoding that the holder can derive without the CA's key.
     other_fingerprints: Vec<String>,
     begins_unix_s: u64,
-    /// Its last second, since 1970.
+    /// Last second of validity, in Unix time.
     pub expires_unix_s: u64,
 }
 
@@ -79,13 +79,13 @@ fn fingerprint(der: &[u8]) -> String {
 }
 
 impl Certificate {
-    /// `None`: the bytes are none.
+    /// Parses a certificate. Returns `None` if it is malformed.
     pub fn read(der: &CertificateDer<'_>) -> Option<Certificate> {
         let parsed = EndEntityCert::try_from(der).ok()?;
-        // SEC-4: one name.
+        // SEC-4: a certificate must contain exactly one identity.
         let mut names = parsed.valid_uri_names().filter_map(Identity::parse);
         let identity = names.next().filter(|_| names.next().is_none());
-        // The library tells the end only of a certificate that has expired, and the beginning of one that is not valid yet.
+        // webpki exposes the validity period only through its errors, so verify at times after and before the period.
         let error_at = |unix_s| {
             let at = UnixTime::since_unix_epoch(Duration::from_secs(unix_s));
             parsed.verify_for_usage(&[], &[], &[], at, KeyUsage::server_auth(), None, None).err()
@@ -106,7 +106,7 @@ impl Certificate {
         })
     }
 
-    /// SEC-7: the SHA-256 of each of its encodings. It is refused if any of them is.
+    /// Returns the SHA-256 of every encoding. SEC-7: the certificate is rejected if any of them is revoked.
     pub fn fingerprints(&self) -> impl Iterator<Item = &String> {
         std::iter::once(&self.fingerprint).chain(&self.other_fingerprints)
     }
@@ -115,7 +115,7 @@ impl Certificate {
         Validity { from_unix_s: self.begins_unix_s, until_unix_s: self.expires_unix_s }
     }
 
-    /// Its name, if it is of this kind and cluster.
+    /// Returns the name in the certificate if its identity has the given kind and cluster.
     pub fn name_of(&self, kind: Kind, cluster: &str) -> Option<&str> {
         self.identity.as_ref()?.name_of(kind, cluster)
     }

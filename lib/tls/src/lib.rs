@@ -1,6 +1,6 @@
-//! Files of certificates, whom they name, and every configuration of TLS that nodes and clients use. The manual is docs/tls.md.
+//! Certificate files, certificate identities, and all TLS configurations of nodes and clients. See docs/tls.md.
 //!
-//! Deliberately absent: sockets, files and clocks. Callers bring bytes and the time.
+//! This crate deliberately opens no sockets or files and reads no clock. Callers supply the bytes and the time.
 
 mod chain;
 mod der;
@@ -24,16 +24,16 @@ use rustls::{AlertDescription, CertificateError, ClientConfig, Error, RootCertSt
 use std::io::{self, Read, Write};
 use std::sync::Arc;
 
-/// The cryptography. It is named everywhere: with two providers in a program rustls has no default.
+/// Returns the crypto provider. It is always passed explicitly, because rustls has no default if a program links two.
 #[expect(deprecated, reason = "ring has no post-quantum key exchange: docs/adr/0043")]
 fn provider() -> Arc<CryptoProvider> {
     Arc::new(rustls::crypto::ring::default_provider())
 }
 
-/// The configuration of a client that trusts these CAs, and shows the certificate of `own`. It speaks HTTP/2.
+/// Builds an HTTP/2 client configuration that trusts `authorities` and presents the certificate in `own`, if given.
 ///
 /// # Errors
-/// None of the CAs can be read, or `own` has no key.
+/// Returns an error if none of the CAs can be parsed, or if `own` has no private key.
 pub fn client(authorities: &[CertificateDer<'static>], own: Option<&PemFile>) -> Result<ClientConfig, Unfit> {
     let builder = ClientConfig::builder_with_provider(provider()).with_safe_default_protocol_versions()?;
     let builder = builder.with_root_certificates(roots(authorities)?);
@@ -45,10 +45,11 @@ pub fn client(authorities: &[CertificateDer<'static>], own: Option<&PemFile>) ->
     Ok(config)
 }
 
-/// The certificates that a server shows, its own first. They are not verified, and the handshake ends there.
+/// Returns the certificate chain that a server presents, end-entity certificate first. The chain is not verified, and
+/// the handshake is aborted once it has been received.
 ///
 /// # Errors
-/// It shows none.
+/// Returns an error if the server presents no certificate.
 pub fn shown_by(stream: &mut (impl Read + Write), host: &str) -> io::Result<Vec<CertificateDer<'static>>> {
     let onlooker = Arc::new(verify::Onlooker::default());
     let builder = ClientConfig::builder_with_provider(provider()).with_safe_default_protocol_versions();
@@ -62,7 +63,7 @@ pub fn shown_by(stream: &mut (impl Read + Write), host: &str) -> io::Result<Vec<
     onlooker.0.get().cloned().ok_or_else(|| ended.err().unwrap_or(io::ErrorKind::UnexpectedEof.into()))
 }
 
-/// SEC-5: there is no TLS without a CA.
+/// Builds the root store. SEC-5: TLS always requires a CA.
 fn roots(authorities: &[CertificateDer<'static>]) -> Result<Arc<RootCertStore>, Unfit> {
     let mut roots = RootCertStore::empty();
     match roots.add_parsable_certificates(authorities.iter().cloned()) {
@@ -71,41 +72,43 @@ fn roots(authorities: &[CertificateDer<'static>]) -> Result<Arc<RootCertStore>, 
     }
 }
 
-/// The error of TLS in an error of a stream, if it has one.
+/// Returns the TLS error that an I/O error wraps, if any.
 pub fn failure(error: &io::Error) -> Option<&Error> {
     error.get_ref()?.downcast_ref()
 }
 
-/// Whether the other end has answered a handshake with something else.
+/// Returns whether the peer responded to the handshake with data that is not TLS.
 pub fn is_plain(error: &Error) -> bool {
     matches!(error, Error::InvalidMessage(_))
 }
 
-/// Why a handshake has failed, for people. "It" is the other end.
+/// Returns a human-readable reason for a failed handshake.
+///
+/// The CLI matches the phrase "that it was shown" to detect that its own certificate was rejected.
 pub fn explain(error: &Error) -> String {
     use AlertDescription::{
         AccessDenied, BadCertificate, CertificateExpired, CertificateUnknown, DecryptError, UnknownCA,
         UnsupportedCertificate,
     };
     match error {
-        _ if is_plain(error) => "it speaks no TLS".into(),
+        _ if is_plain(error) => "the peer does not use TLS".into(),
         Error::InvalidCertificate(CertificateError::UnknownIssuer | CertificateError::BadSignature) => {
-            "its certificate is of a CA that is not trusted here".into()
+            "the peer's certificate was issued by an untrusted CA".into()
         }
         Error::InvalidCertificate(CertificateError::ApplicationVerificationFailure) => {
-            "its certificate names no node of this cluster".into()
+            "the peer's certificate does not identify a node of this cluster".into()
         }
-        Error::InvalidCertificate(why) => format!("its certificate does not hold: {why}"),
-        Error::NoCertificatesPresented => "it shows no certificate".into(),
+        Error::InvalidCertificate(why) => format!("the peer's certificate is invalid: {why}"),
+        Error::NoCertificatesPresented => "the peer presented no certificate".into(),
         Error::AlertReceived(UnknownCA | DecryptError) => {
-            "it does not trust the CA of the certificate that it was shown".into()
+            "the peer does not trust the CA of the certificate that it was shown".into()
         }
         Error::AlertReceived(CertificateExpired) => {
-            "by its clock the certificate that it was shown has expired, or is not valid yet".into()
+            "according to the peer's clock, the certificate that it was shown has expired or is not valid yet".into()
         }
-        Error::AlertReceived(AccessDenied) => "the certificate that it was shown names no node of its cluster".into(),
+        Error::AlertReceived(AccessDenied) => "the peer reports that the certificate that it was shown does not identify a node of its cluster".into(),
         Error::AlertReceived(BadCertificate | CertificateUnknown | UnsupportedCertificate) => {
-            "it refuses the certificate that it was shown".into()
+            "the peer rejected the certificate that it was shown".into()
         }
         other => other.to_string(),
     }

@@ -1,4 +1,4 @@
-//! The configurations of a node, for clients and for other nodes. SEC-7: both ports use these, and no others.
+//! A node's TLS configurations for clients and peers. SEC-7: both ports use only these configurations.
 
 use crate::chain::Authorities;
 use crate::pem_file::unfit;
@@ -13,37 +13,37 @@ use std::sync::Arc;
 use std::time::Duration;
 use webpki::KeyUsage;
 
-/// The protocol (ALPN) by which a node asks for the certificate that nodes verify, and offers its own.
+/// The ALPN protocol of peer connections, on which both sides present their node certificates.
 pub const PEER_PROTOCOL: &[u8] = b"mareedb-peer";
-/// Between nodes a certificate holds for so many seconds after its end.
+/// Grace period, in seconds, during which nodes still accept each other's expired certificates.
 pub const GRACE_S: u64 = 30 * 86_400;
 
-/// A certificate that a node needs, and that has to be replaced before it expires.
+/// A certificate that a node depends on and that must be replaced before it expires.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Expiring {
-    /// The node's own.
+    /// The node's own certificate.
     Node,
-    /// A CA above that, which expires before it.
+    /// A CA in the node's chain that expires before the node's certificate.
     Authority,
-    /// That of `tls.public_file`, or a CA above it.
+    /// The certificate in `tls.public_file`, or a CA in its chain.
     Public,
 }
 
-/// A node's files, checked and ready for use.
+/// The TLS configurations built from a node's validated certificate files.
 pub struct NodeTls {
-    /// Accepts clients, with or without a certificate.
+    /// Configuration for incoming client connections. Client certificates are optional.
     pub clients: Arc<ServerConfig>,
-    /// Accepts nodes.
+    /// Configuration for incoming peer connections.
     pub peers: Arc<ServerConfig>,
-    /// Dials nodes.
+    /// Configuration for outgoing peer connections.
     pub dial: Arc<ClientConfig>,
-    /// The node's own.
+    /// The node's own certificate.
     pub certificate: Certificate,
-    /// When the first certificate ends that the node needs, in seconds since 1970.
+    /// The earliest expiry in `expiring`, in Unix seconds.
     pub expires_unix_s: u64,
-    /// The certificates that it needs.
+    /// The certificates that the node depends on, with their validity periods.
     pub expiring: Vec<(Expiring, Validity)>,
-    /// The CAs that it trusts.
+    /// The CAs that the node trusts.
     pub authorities: Vec<CertificateDer<'static>>,
     verifier: Arc<NodeVerifier>,
 }
@@ -57,26 +57,27 @@ fn own_problem(error: Error) -> Unfit {
     };
     unfit(match why {
         UnknownIssuer | BadSignature => {
-            "has a certificate that none of its CAs has issued: append its issuer, and all CAs above that".into()
+            "has a certificate that was not issued by any CA in the file: append the issuer's full CA chain".into()
         }
         ExpiredContext { .. } => {
-            "has a certificate that expired more than 30 days ago, or one whose CA did: maree-db-cli cert renew makes a new one".into()
+            "has a certificate or issuing CA that expired more than 30 days ago: issue a new certificate with maree-db-cli cert renew".into()
         }
         NotValidYetContext { .. } => {
-            "has a certificate that is not valid yet: check the clocks here and where it was issued".into()
+            "has a certificate that is not valid yet: check the clocks of this machine and the issuing machine".into()
         }
         InvalidPurpose | InvalidPurposeContext { .. } => {
-            "has a certificate that is not for both uses, serverAuth and clientAuth: nodes dial each other".into()
+            "has a certificate that does not allow both serverAuth and clientAuth: nodes need both to connect to each other".into()
         }
-        why => format!("has a certificate that does not hold: {why}"),
+        why => format!("has an invalid certificate: {why}"),
     })
 }
 
 impl NodeTls {
-    /// Checks the file of the node `name`, as other nodes will. `public`: another certificate, which clients are shown.
+    /// Validates the certificate file of node `name` as its peers will, and builds the configurations. If `public` is
+    /// given, its certificate is presented to clients instead.
     ///
     /// # Errors
-    /// Why `own` is unfit, or that `public` has no key.
+    /// Returns an error if `own` is unusable, or if `public` has no private key.
     pub fn new(
         own: &PemFile,
         public: Option<&PemFile>,
@@ -87,13 +88,13 @@ impl NodeTls {
         let (key, certificate) = own.own()?;
         let verifier = Arc::new(NodeVerifier::new(&own.authorities, cluster)?);
         if certificate.name_of(Kind::Node, cluster) != Some(name) {
-            let named = certificate.identity.as_ref().map_or("no node or several".into(), ToString::to_string);
+            let named = certificate.identity.as_ref().map_or("no identity or multiple identities".into(), ToString::to_string);
             return Err(unfit(format!(
-                "has a certificate that names {named}, and this is mareedb:node:{cluster}:{name} (cluster.name, cluster.node_id)"
+                "has a certificate that names {named}, but this node is mareedb:node:{cluster}:{name} (cluster.name, cluster.node_id)"
             )));
         }
         let now = UnixTime::since_unix_epoch(Duration::from_secs(now_unix_s));
-        let (first, between) = key.cert.split_first().expect("a key has its certificate");
+        let (first, between) = key.cert.split_first().expect("a certified key has at least one certificate");
         verifier.server(first, between, now).map_err(own_problem)?;
         verifier.verify_client_cert(first, between, now).map_err(own_problem)?;
 
@@ -137,7 +138,8 @@ impl NodeTls {
         })
     }
 
-    /// Reads the certificate of a client whose handshake has succeeded. SEC-17: it expires with the first CA above it, at the latest.
+    /// Parses a client's certificate after a successful handshake. SEC-17: its expiry is capped at that of the first CA
+    /// in its chain to expire.
     pub fn client_certificate(&self, chain: &[CertificateDer<'_>]) -> Option<Certificate> {
         let mut certificate = Certificate::read(chain.first()?)?;
         let first = self.verifier.authorities.first_to_expire(chain, KeyUsage::client_auth());

@@ -1,4 +1,5 @@
-//! A PEM file with a key, its certificate and the CAs, in any order. They are one file, so that a renewal never meets halves.
+//! Parses a PEM file that contains a private key, its certificate and the CAs, in any order. Using one file means that
+//! a renewal is never seen half applied.
 
 use crate::{Certificate, provider};
 use rustls::pki_types::pem::PemObject;
@@ -7,16 +8,16 @@ use rustls::sign::{CertifiedKey, SingleCertAndKey};
 use std::sync::Arc;
 use webpki::EndEntityCert;
 
-/// Bytes of the largest file: the CAs of a whole system fit.
+/// Maximum file size in bytes. It is large enough for a system's full CA bundle.
 pub const FILE_BYTES_MAX: usize = 1 << 20;
 
-/// Why a file cannot be used. The text follows its name.
+/// The reason that a PEM file is unusable. The message is worded to follow the file name.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Unfit {
-    /// Nobody could be verified.
-    #[error("has no CA, so nobody could be verified: append the CA's certificate to it")]
+    /// The file contains no CA to verify peers with.
+    #[error("has no CA to verify peers with: append the CA certificate to the file")]
     NoAuthority,
-    /// Anything else.
+    /// Any other problem.
     #[error("{0}")]
     Other(String),
 }
@@ -31,9 +32,9 @@ pub(crate) fn unfit(why: impl Into<String>) -> Unfit {
     Unfit::Other(why.into())
 }
 
-/// The content of a file.
+/// The parsed contents of a PEM file.
 pub struct PemFile {
-    /// The key with its certificate, and the CAs that are no roots.
+    /// The private key with its certificate and the intermediate CAs.
     own: Option<(Arc<CertifiedKey>, Certificate)>,
     /// All other certificates.
     pub authorities: Vec<CertificateDer<'static>>,
@@ -43,10 +44,11 @@ fn is_root(der: &CertificateDer<'_>) -> bool {
     !EndEntityCert::try_from(der).is_ok_and(|it| it.issuer() != it.subject())
 }
 
-/// The lines of a file, without what editors and YAML add: byte-order marks, indentation, a missing line end between two files.
+/// Repairs common damage from editors and YAML: byte-order marks, indentation, and a missing newline between
+/// concatenated files.
 fn lines(bytes: &[u8]) -> Result<String, Unfit> {
     if bytes.len() > FILE_BYTES_MAX {
-        return Err(unfit(format!("has more than {FILE_BYTES_MAX} bytes")));
+        return Err(unfit(format!("is larger than {FILE_BYTES_MAX} bytes")));
     }
     if bytes.starts_with(b"\xff\xfe") || bytes.starts_with(b"\xfe\xff") {
         return Err(unfit("is saved as UTF-16: save it as UTF-8"));
@@ -54,24 +56,24 @@ fn lines(bytes: &[u8]) -> Result<String, Unfit> {
     let text = String::from_utf8_lossy(bytes).replace('\u{feff}', "").replace("-----BEGIN", "\n-----BEGIN");
     if !text.contains("-----BEGIN") {
         return Err(unfit(
-            "is no PEM file: it has no line that begins with -----BEGIN. openssl x509 and openssl pkcs12 convert others",
+            "is not a PEM file: no line starts with -----BEGIN. Convert it with openssl x509 or openssl pkcs12",
         ));
     }
     if text.contains("ENCRYPTED") {
-        return Err(unfit("has a key with a passphrase: openssl pkey -in FILE writes it without"));
+        return Err(unfit("has a passphrase-protected key: decrypt it with openssl pkey -in FILE"));
     }
     Ok(text.split(['\n', '\r']).map(str::trim).collect::<Vec<_>>().join("\n"))
 }
 
 impl PemFile {
-    /// Reads a file. It need not have a key.
+    /// Parses a PEM file. The private key is optional.
     ///
     /// # Errors
-    /// It is no PEM, is cut short, or has a key without its certificate.
+    /// Returns an error if the file is not PEM, is truncated, or contains a key without its certificate.
     pub fn parse(bytes: &[u8]) -> Result<PemFile, Unfit> {
         let text = lines(bytes)?;
-        // The library's text may quote a line of the key.
-        let broken = |_| unfit("is cut short, or has a line that is no base64");
+        // Discard the library's error message, because it may quote a line of the private key.
+        let broken = |_| unfit("is truncated or contains invalid base64");
         let certificates: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(text.as_bytes()).collect();
         let keys: Result<Vec<_>, _> = PrivateKeyDer::pem_slice_iter(text.as_bytes()).collect();
         let (mut authorities, mut keys) = (certificates.map_err(broken)?, keys.map_err(broken)?);
@@ -79,7 +81,7 @@ impl PemFile {
             return Ok(PemFile { own: None, authorities });
         };
         if !keys.is_empty() {
-            return Err(unfit("has several keys: one is wanted"));
+            return Err(unfit("has multiple private keys: keep only one"));
         }
         let load = |key| provider().key_provider.load_private_key(key).ok();
         let completed = |der| {
@@ -95,11 +97,11 @@ impl PemFile {
         let fits =
             |der: &CertificateDer<'static>| CertifiedKey::new(vec![der.clone()], key.clone()).keys_match().is_ok();
         let own: Vec<_> = authorities.extract_if(.., |der| fits(der)).collect();
-        // A renewed certificate may stand beside the old one.
+        // The file may contain both the old and the renewed certificate. Use the one that expires last.
         let own = own.into_iter().filter_map(|der| Some((Certificate::read(&der)?, der)));
         let (certificate, der) = own
             .max_by_key(|(it, _)| it.expires_unix_s)
-            .ok_or_else(|| unfit("has no certificate of its key: both go into one file. A file of CAs has no key"))?;
+            .ok_or_else(|| unfit("has no certificate that matches its private key: put both in one file. A CA bundle must not contain a key"))?;
         let between = authorities.iter().filter(|der| !is_root(der)).cloned();
         let chain = [der].into_iter().chain(between).collect();
         Ok(PemFile { own: Some((Arc::new(CertifiedKey::new(chain, key)), certificate)), authorities })
@@ -108,30 +110,30 @@ impl PemFile {
     pub(crate) fn own(&self) -> Result<&(Arc<CertifiedKey>, Certificate), Unfit> {
         self.own
             .as_ref()
-            .ok_or_else(|| unfit("has no private key: key and certificate go into one file, for example by cat"))
+            .ok_or_else(|| unfit("has no private key: concatenate the key and the certificate into one file"))
     }
 
     pub(crate) fn resolver(&self) -> Result<Arc<SingleCertAndKey>, Unfit> {
         Ok(Arc::new(self.own()?.0.clone().into()))
     }
 
-    /// The certificate of its key.
+    /// Returns the certificate that matches the private key.
     ///
     /// # Errors
-    /// It has no key.
+    /// Returns an error if the file has no private key.
     pub fn certificate(&self) -> Result<&Certificate, Unfit> {
         Ok(&self.own()?.1)
     }
 
-    /// Its key, for who signs with it.
+    /// Extracts the private key from a PEM file, for signing.
     ///
     /// # Errors
-    /// As [`PemFile::parse`], or it has none.
+    /// Returns an error if the file is malformed (see [`PemFile::parse`]) or has no private key.
     pub fn key_of(bytes: &[u8]) -> Result<PrivateKeyDer<'static>, Unfit> {
         PrivateKeyDer::from_pem_slice(lines(bytes)?.as_bytes()).map_err(|_| unfit("has no private key"))
     }
 
-    /// All certificates, that of its key first.
+    /// Returns all certificates, starting with the one that matches the private key.
     pub fn certificates(&self) -> impl Iterator<Item = &CertificateDer<'static>> {
         self.own.iter().filter_map(|(own, _)| own.cert.first()).chain(&self.authorities)
     }

@@ -1,4 +1,4 @@
-//! Files as people make them, and handshakes in memory.
+//! Tests of PEM file parsing and of in-memory handshakes.
 
 use super::*;
 use rcgen::ExtendedKeyUsagePurpose::{ClientAuth, ServerAuth};
@@ -29,7 +29,7 @@ fn authority(name: &str) -> Authority {
     CertifiedIssuer::self_signed(authority_params(name), KeyPair::generate().unwrap()).unwrap()
 }
 
-/// Key, certificate and CA.
+/// Returns a private key, its certificate and the CA certificate, each in PEM format.
 fn parts(by: &Authority, uris: &[&str], uses: &[ExtendedKeyUsagePurpose], until: u64) -> [String; 3] {
     let (key, mut params) =
         (KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap(), CertificateParams::default());
@@ -48,10 +48,10 @@ fn node_at(text: &str, now: u64) -> Result<NodeTls, Unfit> {
 }
 
 fn problem(text: &str) -> String {
-    node_at(text, now()).err().expect("it is unfit").to_string()
+    node_at(text, now()).err().expect("the file should be rejected").to_string()
 }
 
-/// Whether `server` takes who dials with this file, and verifies nothing of its own.
+/// Runs a peer handshake with `server`, presenting the PEM file `text` without validating it first.
 fn takes(server: &NodeTls, text: &str) -> Result<(), Error> {
     let mut dial = (*server.dial).clone();
     dial.client_auth_cert_resolver = PemFile::parse(text.as_bytes()).unwrap().resolver().unwrap();
@@ -97,12 +97,12 @@ fn sec_5_half_a_file_is_refused_with_the_cause() {
     for (text, cause) in [
         (format!("{key}{own}"), "has no CA"),
         (format!("{own}{root}"), "no private key"),
-        (format!("{other_key}{own}{root}"), "no certificate of its key"),
-        (format!("{key}{own}{}", authority("other").pem()), "none of its CAs"),
-        (format!("{key}{own}{}", &root[..200]), "cut short"),
-        (String::new(), "no PEM"),
-        (parts(&ca, &[NODE1], &[ServerAuth], until).concat(), "both uses"),
-        (parts(&ca, &[NODE1, "mareedb:user:prod:anna"], &[], until).concat(), "no node or several"),
+        (format!("{other_key}{own}{root}"), "no certificate that matches its private key"),
+        (format!("{key}{own}{}", authority("other").pem()), "not issued by any CA in the file"),
+        (format!("{key}{own}{}", &root[..200]), "truncated"),
+        (String::new(), "not a PEM"),
+        (parts(&ca, &[NODE1], &[ServerAuth], until).concat(), "both serverAuth and clientAuth"),
+        (parts(&ca, &[NODE1, "mareedb:user:prod:anna"], &[], until).concat(), "no identity or multiple identities"),
         (file(&ca, "mareedb:node:prod:node2", until), "names mareedb:node:prod:node2"),
     ] {
         assert!(problem(&text).contains(cause), "{cause}: {}", problem(&text));
@@ -142,7 +142,7 @@ fn a_ca_between_is_sent_along() {
     takes(&server, &(file(&between, NODE1, until) + &root.pem())).unwrap();
 }
 
-/// A CA that expires then; without an issuer it is a root.
+/// Creates a CA that expires at `until`. It is a root CA if there is no `issuer`.
 fn authority_until(name: &str, issuer: Option<&Authority>, until: u64) -> Authority {
     let (mut params, key) = (authority_params(name), KeyPair::generate().unwrap());
     params.not_after = rcgen::date_time_ymd(1970, 1, 1) + Duration::from_secs(until);
@@ -196,7 +196,7 @@ fn sec_7_both_encodings_of_a_signature_are_one_certificate() {
         let (node, own) = (node_at(&text, now()).unwrap(), certificates(&text).remove(0));
         let verifier = verify::NodeVerifier::new(&node.authorities, "prod").unwrap();
         let mut others = der::other_encodings(&own).into_iter().map(CertificateDer::from);
-        let other = others.find(|other| verifier.server(other, &[], UnixTime::now()).is_ok()).expect("one verifies");
+        let other = others.find(|other| verifier.server(other, &[], UnixTime::now()).is_ok()).expect("one alternative encoding should verify");
         let other = Certificate::read(&other).unwrap();
         assert_ne!(other.fingerprint, node.certificate.fingerprint);
         assert!(other.fingerprints().any(|it| *it == node.certificate.fingerprint));
@@ -207,7 +207,7 @@ fn sec_7_both_encodings_of_a_signature_are_one_certificate() {
 fn an_ec_key_may_lack_its_public_part() {
     let [key, certificate, ca] = parts(&authority("ca"), &[NODE1], &[ServerAuth, ClientAuth], now() + DAY_S);
     let pkcs8 = KeyPair::from_pem(&key).unwrap().serialize_der();
-    // The version and the secret of RFC 5915.
+    // Keep only the version and the private key fields of RFC 5915.
     let begins = pkcs8.windows(5).position(|bytes| bytes == [2, 1, 1, 4, 32]).unwrap();
     let bare = [&[0x30, 37], &pkcs8[begins..begins + 37]].concat();
     let base64 = |bits: &[u8]| {

@@ -1,4 +1,4 @@
-//! Verifies another node, at either end of a connection: by the name in its certificate, and never by its address.
+//! Verifies a peer on either side of a connection by the identity in its certificate, never by its address.
 
 use crate::chain::Authorities;
 use crate::{Certificate, GRACE_S, Kind, Unfit, provider};
@@ -17,7 +17,7 @@ use webpki::KeyUsage;
 pub(crate) struct NodeVerifier {
     roots: Arc<RootCertStore>,
     pub(crate) authorities: Authorities,
-    /// Of clients. It also verifies the signatures of handshakes.
+    /// The verifier for client certificates. It also verifies handshake signatures.
     pub(crate) clients: Arc<dyn ClientCertVerifier>,
     algorithms: WebPkiSupportedAlgorithms,
     cluster: String,
@@ -45,7 +45,8 @@ impl NodeVerifier {
         verify_at: impl Fn(UnixTime) -> Result<T, Error>,
     ) -> Result<T, Error> {
         let verified = match verify_at(now) {
-            // SEC-8: all are issued on one day, and would end the cluster on one.
+            // SEC-8: node certificates are issued together, so without a grace period the whole cluster would fail on
+            // the same day.
             Err(Error::InvalidCertificate(CertificateError::ExpiredContext { not_after, .. }))
                 if now.as_secs().saturating_sub(not_after.as_secs()) <= GRACE_S =>
             {
@@ -61,14 +62,14 @@ impl NodeVerifier {
             let not_after = UnixTime::since_unix_epoch(Duration::from_secs(until_unix_s));
             return Err(CertificateError::ExpiredContext { time: now, not_after }.into());
         }
-        // SEC-4: the CA also signs for users, and maybe for other clusters.
+        // SEC-4: check the identity, because the CA also signs for users and possibly for other clusters.
         match Certificate::read(own) {
             Some(it) if it.name_of(Kind::Node, &self.cluster).is_some() => Ok(verified),
             _ => Err(CertificateError::ApplicationVerificationFailure.into()),
         }
     }
 
-    /// Verifies a node that is dialled.
+    /// Verifies the peer of an outgoing connection.
     pub(crate) fn server(
         &self,
         own: &CertificateDer<'_>,
@@ -82,7 +83,7 @@ impl NodeVerifier {
     }
 }
 
-/// What both ends have in common.
+/// Implements the signature methods that the client and server verifier traits share.
 macro_rules! handshake_signatures {
     () => {
         fn verify_tls12_signature(
@@ -141,7 +142,7 @@ impl ClientCertVerifier for NodeVerifier {
     handshake_signatures!();
 }
 
-/// Keeps what a server shows, and trusts none of it.
+/// A verifier that records the server's certificate chain and then rejects it.
 #[derive(Debug, Default)]
 pub(crate) struct Onlooker(pub(crate) std::sync::OnceLock<Vec<CertificateDer<'static>>>);
 

@@ -1,74 +1,74 @@
-//! What verification finds.
+//! Verification errors.
 
 use crate::merkle::ProofError;
 
-/// A proof does not hold. A proof that cannot be had is never one of these.
+/// The reason that a proof is invalid. A proof that is merely unavailable never causes this error.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Broken {
-    /// A signature names a known key, and was not made with it over this text.
-    #[error("the signature of {0} does not fit the checkpoint")]
+    /// A signature names a known key, but does not verify against that key and the checkpoint.
+    #[error("the signature of {0} does not match the checkpoint")]
     BadSignature(String),
     /// Too few keys have signed.
-    #[error("{signed} of {voters} voters have signed the checkpoint, which is no majority")]
+    #[error("{signed} of {voters} voters have signed the checkpoint, which is not a majority")]
     NoMajority {
-        /// Distinct keys that have signed.
+        /// Number of distinct keys that signed.
         signed: usize,
-        /// All voters.
+        /// Total number of voters.
         voters: usize,
     },
-    /// The checkpoint is about another tree.
-    #[error("the checkpoint is of {found}, not of {expected}")]
+    /// The checkpoint belongs to a different tree.
+    #[error("the checkpoint is for {found}, not for {expected}")]
     OtherOrigin {
-        /// The origin that was kept, or asked for.
+        /// The saved or requested origin.
         expected: String,
-        /// The checkpoint's.
+        /// The checkpoint's origin.
         found: String,
     },
     /// The tree has shrunk.
     #[error("history was rolled back: it had {before} entries, and now has {now}")]
     RolledBack {
-        /// The size that was kept.
+        /// The saved size.
         before: u64,
-        /// Today's size.
+        /// The current size.
         now: u64,
     },
-    /// The tree has another root at a size that was kept.
+    /// The tree's root at a saved size differs from the saved root.
     #[error("history was rewritten: its first {size} entries are not those that were signed")]
     Rewritten {
-        /// That size.
+        /// The size at which the roots differ.
         size: u64,
     },
-    /// A proof of consistency fails.
-    #[error("the proof that {to} entries begin with the {from} earlier ones fails: {why}")]
+    /// A consistency proof is invalid.
+    #[error("the consistency proof from {from} to {to} entries is invalid: {why}")]
     Inconsistent {
         /// The older size.
         from: u64,
-        /// The newer one.
+        /// The newer size.
         to: u64,
-        /// How it fails.
+        /// The reason that the proof is invalid.
         why: ProofError,
     },
-    /// A proof of inclusion fails.
-    #[error("the proof that entry {leaf} is in the checkpoint fails: {why}")]
+    /// An inclusion proof is invalid.
+    #[error("the inclusion proof for entry {leaf} is invalid: {why}")]
     NotIncluded {
-        /// The number of the leaf.
+        /// The index of the leaf.
         leaf: u64,
-        /// How it fails.
+        /// The reason that the proof is invalid.
         why: ProofError,
     },
-    /// A receipt's leaf stands for something else than a client's write.
-    #[error("the receipt's entry is no write")]
+    /// The receipt's leaf does not record a client write.
+    #[error("the receipt's entry is not a write")]
     NoWrite,
-    /// A receipt's leaf is that of another write.
+    /// The receipt's leaf records a different write.
     #[error("the receipt's entry has revision {found}, not {expected}")]
     OtherRevision {
-        /// What the receipt is said to be about.
+        /// The revision that the receipt claims.
         expected: u64,
-        /// The leaf's.
+        /// The leaf's revision.
         found: u64,
     },
-    /// A receipt's keys and values do not have the root that its leaf has.
-    #[error("the entry of revision {revision} has not written exactly these keys and values")]
+    /// The receipt's keys and values do not hash to the root in its leaf.
+    #[error("the entry at revision {revision} did not write exactly these keys and values")]
     OtherWrites {
         /// The leaf's revision.
         revision: u64,

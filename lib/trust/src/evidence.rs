@@ -1,4 +1,4 @@
-//! What a client keeps: a signed checkpoint, the keys that it trusts, and perhaps a receipt.
+//! The evidence that a client stores: a signed checkpoint, the trusted keys and an optional receipt.
 
 use crate::broken::Broken;
 use crate::checkpoint::Checkpoint;
@@ -9,22 +9,22 @@ use crate::note::{Note, VerifierKey};
 use crate::receipt::Receipt;
 use crate::tiles::whole_tiles;
 
-/// An earlier head of a tree, with the proof that a checkpoint's tree begins with it.
+/// An earlier tree head, with the proof that it is a prefix of a checkpoint's tree.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Prefix {
-    /// The number of its leaves.
+    /// The number of leaves in the prefix.
     pub size: u64,
-    /// Its root.
+    /// The root hash of the prefix.
     pub root: Hash,
-    /// The proof of consistency, as in RFC 6962.
+    /// The RFC 6962 consistency proof.
     pub path: Vec<Hash>,
 }
 
 impl Prefix {
-    /// Verifies that the checkpoint's tree begins with it.
+    /// Verifies that this is a prefix of the checkpoint's tree.
     ///
     /// # Errors
-    /// The proof does not show it.
+    /// Returns [`VerifyError::Inconsistent`] if the proof is invalid.
     pub fn verify(&self, checkpoint: &Checkpoint) -> Result<(), Broken> {
         let (from, to) = (self.size, checkpoint.size);
         verify_consistency((from, &self.root), (to, &checkpoint.root), &self.path).map_err(|why| Broken::Inconsistent {
@@ -34,10 +34,11 @@ impl Prefix {
         })
     }
 
-    /// Verifies that the checkpoint's tree begins with it, and that it has the root that the client has kept.
+    /// Verifies that this is a prefix of the checkpoint's tree, and that its root is the one that the client saved.
     ///
     /// # Errors
-    /// [`Broken::Rewritten`] if the proof holds for another root: then the signers have signed two histories.
+    /// Fails like [`Prefix::verify`], or with [`VerifyError::Rewritten`] if the proof is valid for a different root,
+    /// which means that the signers have signed two histories.
     pub fn verify_root(&self, kept: &Hash, checkpoint: &Checkpoint) -> Result<(), Broken> {
         self.verify(checkpoint)?;
         if self.root != *kept {
@@ -47,41 +48,43 @@ impl Prefix {
     }
 }
 
-/// The content of a checkpoint file or a receipt file. Nothing of it is to be believed before [`Evidence::verify`].
+/// The contents of a checkpoint or receipt file. They are untrusted until [`Evidence::verify`] succeeds.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Evidence {
     /// The checkpoint, with its signatures.
     pub note: Note,
-    /// The pinned keys. `None`: the file was a bare note.
+    /// The pinned keys, or `None` if the file was a bare note.
     pub keys: Option<Keys>,
-    /// The head at [`anchor_size`], which nodes can prove also when they have pruned their leaves.
+    /// The tree head at [`anchor_size`], which nodes can prove even after pruning their leaves.
     pub anchor: Option<Prefix>,
-    /// `None`: it is a checkpoint alone.
+    /// The receipt, or `None` for a checkpoint file.
     pub receipt: Option<Receipt>,
-    /// The checkpoints of the other partitions, which have no others themselves.
+    /// The checkpoints of the other partitions. Their own `others` are empty.
     pub others: Vec<Evidence>,
 }
 
-/// The size of the anchor for a checkpoint of this size. `None`: it ends with a whole tile itself, or has none.
+/// Returns the anchor size for a checkpoint of `size` leaves, or `None` if the tree ends on a tile boundary or has no
+/// full tile.
 pub fn anchor_size(size: u64) -> Option<u64> {
     Some(whole_tiles(size)).filter(|&whole| 0 < whole && whole < size)
 }
 
 impl Evidence {
-    /// What is signed.
+    /// Returns the signed checkpoint.
     pub fn checkpoint(&self) -> &Checkpoint {
         &self.note.checkpoint
     }
 
-    /// Itself and the others: one for each chain.
+    /// Returns the evidence for each chain: `self`, followed by `others`.
     pub fn chains(&self) -> impl Iterator<Item = &Evidence> {
         std::iter::once(self).chain(&self.others)
     }
 
-    /// Verifies all that needs no node: signatures, anchor and receipt, of the others too. Returns who has signed: nobody if no keys are pinned.
+    /// Verifies the signatures, anchor and receipt of every chain, without contacting a node. Returns the signers, or
+    /// an empty list if no keys are pinned.
     ///
     /// # Errors
-    /// The first thing that does not hold.
+    /// Returns the error of the first check that fails.
     pub fn verify(&self) -> Result<Vec<&VerifierKey>, Broken> {
         let signers = match &self.keys {
             Some(keys) => keys.verify(&self.note)?,
@@ -99,12 +102,13 @@ impl Evidence {
         Ok(signers)
     }
 
-    /// Verifies what needs no proof: a later checkpoint is of the same tree, is not smaller, and has the same root at the same size.
+    /// Runs the checks that need no proof: `later` must be for the same tree, must not be smaller, and must have the
+    /// same root if it has the same size.
     ///
-    /// If it is larger, [`Prefix::verify_root`] has to show the rest.
+    /// If `later` is larger, the caller must also use [`Prefix::verify_root`].
     ///
     /// # Errors
-    /// It cannot be a successor.
+    /// Returns an error if `later` cannot be a successor of this checkpoint.
     pub fn admits(&self, later: &Checkpoint) -> Result<(), Broken> {
         let kept = self.checkpoint();
         if later.origin != kept.origin {

@@ -1,4 +1,5 @@
-//! [`Evidence`] as a file (docs/receipts.md): the JSON of the REST API, with a version and what the client adds.
+//! The file format of [`Evidence`] (docs/receipts.md): the JSON of the REST API, plus a version and the fields that the
+//! client adds.
 
 use crate::evidence::{Evidence, Prefix};
 use crate::hash::Hash;
@@ -11,20 +12,20 @@ use base64::engine::general_purpose::STANDARD;
 use serde::de::{Error, IgnoredAny};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-/// The largest file that is read. The largest transaction fits, in base64.
+/// Maximum file size in bytes. It fits the largest transaction in base64.
 pub const FILE_BYTES_MAX: usize = 32 << 20;
-/// The version that is written, and the only one that is read. Answers of the REST API have none, and are read as this one.
+/// The only supported format version. REST API responses have no version and are read as this one.
 const VERSION: u64 = 1;
 
-/// What is looked at first, since it says whether the rest can be understood.
+/// The fields that are parsed first, to decide whether the rest of the file is supported.
 #[derive(Deserialize)]
 struct Header {
     version: Option<u64>,
-    /// Only errors of the REST API have it.
+    /// Present only in error responses of the REST API.
     remedy: Option<IgnoredAny>,
 }
 
-/// Unknown fields are ignored: answers of the REST API may gain some.
+/// The JSON document. Unknown fields are ignored, because REST API responses may gain new ones.
 #[derive(Serialize, Deserialize)]
 struct Document {
     #[serde(skip_deserializing)]
@@ -48,7 +49,7 @@ struct Document {
     others: Vec<Chain>,
 }
 
-/// What a file has of each chain.
+/// The fields that a file stores for each chain.
 #[derive(Serialize, Deserialize)]
 struct Chain {
     checkpoint: String,
@@ -65,7 +66,8 @@ struct Anchor {
     path: Vec<Base64<Hash>>,
 }
 
-/// People write these by hand. A misspelt `value` is no deletion.
+/// A put or deletion. Users write these by hand, so unknown fields are rejected: a misspelt `value` must not become a
+/// deletion.
 #[derive(Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct Write {
@@ -74,28 +76,29 @@ struct Write {
 }
 
 impl Evidence {
-    /// Reads a file of [`Evidence::to_file`], a checkpoint or receipt of the REST API, or a bare note. It verifies nothing.
+    /// Parses the output of [`Evidence::to_file`], a checkpoint or receipt from the REST API, or a bare note, without
+    /// verifying it.
     ///
     /// A byte-order mark and CRLF are accepted.
     ///
     /// # Errors
-    /// It is none of these, or of a later version.
+    /// Returns an error if the input is in none of these formats or has an unsupported version.
     pub fn from_file(bytes: &[u8]) -> Result<Evidence, Malformed> {
         if bytes.len() > FILE_BYTES_MAX {
-            let why = format!("it has more than {} MiB", FILE_BYTES_MAX >> 20);
+            let why = format!("the file is larger than {} MiB", FILE_BYTES_MAX >> 20);
             return Err(Malformed::new(why));
         }
-        let text = str::from_utf8(bytes).map_err(|_| Malformed::new("it is no text in UTF-8"))?;
+        let text = str::from_utf8(bytes).map_err(|_| Malformed::new("the file is not UTF-8 text"))?;
         let text = text.trim_start_matches('\u{feff}').trim_ascii();
         if text.is_empty() {
-            return Err(Malformed::new("it is empty"));
+            return Err(Malformed::new("the file is empty"));
         }
         if text.starts_with('{') {
             return from_json(text);
         }
         let note = format!("{}\n", text.replace("\r\n", "\n")).parse();
         Ok(Evidence {
-            note: note.map_err(|why: Malformed| why.within("it is no JSON, and no note"))?,
+            note: note.map_err(|why: Malformed| why.within("the file is neither JSON nor a signed note"))?,
             keys: None,
             anchor: None,
             receipt: None,
@@ -103,7 +106,7 @@ impl Evidence {
         })
     }
 
-    /// The text of its file: JSON, or without keys the bare note.
+    /// Serialises the evidence as JSON, or as a bare note if no keys are pinned.
     pub fn to_file(&self) -> String {
         let Some(own) = Chain::of(self) else {
             return self.note.to_string();
@@ -125,7 +128,7 @@ impl Evidence {
             path: receipt.map(|receipt| encoded(&receipt.path)),
             others: self.others.iter().filter_map(Chain::of).collect(),
         };
-        serde_json::to_string_pretty(&document).expect("all of it is JSON") + "\n"
+        serde_json::to_string_pretty(&document).expect("the document is always serialisable") + "\n"
     }
 }
 
@@ -133,10 +136,10 @@ fn from_json(text: &str) -> Result<Evidence, Malformed> {
     let json_error = |error: serde_json::Error| Malformed::new(error.to_string());
     let header: Header = serde_json::from_str(text).map_err(json_error)?;
     if header.remedy.is_some() {
-        return Err(Malformed::new("it is a node's error message"));
+        return Err(Malformed::new("the file contains an error message from a node"));
     }
     if let Some(version) = header.version.filter(|&version| version != VERSION) {
-        let why = format!("it has version {version}, and this program reads version {VERSION}");
+        let why = format!("the file has version {version}, but this program supports only version {VERSION}");
         return Err(Malformed::new(why));
     }
     let document: Document = serde_json::from_str(text).map_err(json_error)?;
@@ -144,7 +147,7 @@ fn from_json(text: &str) -> Result<Evidence, Malformed> {
     let (revision, writes) = (document.revision, document.writes);
     let receipt = match (document.leaf, document.data, document.path) {
         (Some(leaf), Some(data), Some(path)) => {
-            let unknown = || Malformed::new("data: it is no leaf that this program knows");
+            let unknown = || Malformed::new("data: unknown leaf format");
             let data = Leaf::decode(&data.0).ok_or_else(unknown)?;
             Some(Receipt {
                 revision: revision.map_or(data.revision, |revision| revision.0),
@@ -158,7 +161,7 @@ fn from_json(text: &str) -> Result<Evidence, Malformed> {
         _ => return Err(Malformed::new("a receipt needs leaf, data and path")),
     };
     if receipt.is_some() && !document.others.is_empty() {
-        return Err(Malformed::new("a receipt is of one chain, and has no others"));
+        return Err(Malformed::new("a receipt covers one chain and must not have an 'others' field"));
     }
     let own = Chain {
         checkpoint: document.checkpoint,
@@ -171,7 +174,7 @@ fn from_json(text: &str) -> Result<Evidence, Malformed> {
 }
 
 impl Chain {
-    /// `None`: it pins no keys.
+    /// Converts one chain's evidence. Returns `None` if it pins no keys.
     fn of(evidence: &Evidence) -> Option<Chain> {
         let keys = evidence.keys.as_ref()?;
         Some(Chain {

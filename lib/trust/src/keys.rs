@@ -1,37 +1,39 @@
-//! The keys of a group's voters, and whether a majority of them has signed.
+//! The public keys of a group's voters, and the check that a majority of them signed a note.
 
 use crate::broken::Broken;
 use crate::note::{Malformed, Note, SIGNATURES_MAX, VerifierKey};
 
-/// The keys of a group's voters. There may be fewer keys than voters: a node cannot name a key that it has not heard of.
+/// The public keys of a group's voters. There may be fewer keys than voters, because a node may not have received every
+/// key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Keys {
     keys: Vec<VerifierKey>,
     voters: usize,
 }
 
-/// How one set of keys differs from an earlier one.
+/// The difference between a set of keys and an earlier one.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct KeyChange {
-    /// Keys that are new.
+    /// Keys that were added.
     pub added: Vec<VerifierKey>,
-    /// Keys that are gone.
+    /// Keys that were removed.
     pub removed: Vec<VerifierKey>,
-    /// The number of voters now.
+    /// The new number of voters.
     pub voters: usize,
 }
 
 impl Keys {
-    /// `voters` is not believed below the number of keys: it would make a minority a majority.
+    /// Creates a key set. `voters` is raised to at least the number of keys, so that a minority cannot pass as a
+    /// majority.
     pub fn new(keys: Vec<VerifierKey>, voters: usize) -> Keys {
         let voters = voters.max(keys.len());
         Keys { keys, voters }
     }
 
-    /// Reads verifier keys.
+    /// Parses verifier keys.
     ///
     /// # Errors
-    /// One is malformed, or there are none or too many.
+    /// Returns an error if a key is malformed, there are no keys, or there are too many keys or voters.
     pub fn parse(keys: &[String], voters: u64) -> Result<Keys, Malformed> {
         let voters = usize::try_from(voters).unwrap_or(usize::MAX);
         if keys.is_empty() || keys.len().max(voters) > SIGNATURES_MAX {
@@ -42,22 +44,24 @@ impl Keys {
         Ok(Keys::new(keys.collect::<Result<_, _>>()?, voters))
     }
 
-    /// The keys, as they were given.
+    /// Returns the keys in their original order.
     pub fn all(&self) -> &[VerifierKey] {
         &self.keys
     }
 
-    /// The number of voters.
+    /// Returns the number of voters.
     pub fn voters(&self) -> usize {
         self.voters
     }
 
-    /// Verifies that a majority of the voters has signed, and returns who has.
+    /// Verifies that a majority of the voters signed `note`, and returns the signers.
     ///
-    /// A key counts once, however often and under whatever names it has signed. Signatures of other keys are ignored.
+    /// Each key counts once, even if it signed several times or under several names. Signatures by unknown keys are
+    /// ignored.
     ///
     /// # Errors
-    /// [`Broken::BadSignature`] if even one signature of these keys is wrong, else [`Broken::NoMajority`].
+    /// Returns [`VerifyError::BadSignature`] if any signature by a known key is invalid, or [`VerifyError::NoMajority`]
+    /// if there are too few signers.
     pub fn verify(&self, note: &Note) -> Result<Vec<&VerifierKey>, Broken> {
         let mut signers = Vec::new();
         for key in &self.keys {
@@ -75,7 +79,8 @@ impl Keys {
         Ok(signers)
     }
 
-    /// Whether a majority of these voters can be among the `newer` ones, and so may still sign. A key that is not known can be any.
+    /// Returns whether a majority of these voters may still be in `newer`, and so may still sign. A voter whose key is
+    /// unknown counts as a match.
     pub fn has_majority_in(&self, newer: &Keys) -> bool {
         let mut staying = Vec::new();
         for key in self.keys.iter().filter(|key| newer.keys.contains(key)) {
@@ -85,7 +90,8 @@ impl Keys {
         self.is_majority(staying.len() + unknown)
     }
 
-    /// `None`: the voters are the same, as far as `newer` knows their keys.
+    /// Returns the change from these keys to `newer`, or `None` if the voters are the same as far as their keys are
+    /// known.
     pub fn change_to(&self, newer: &Keys) -> Option<KeyChange> {
         let change = KeyChange { added: newer.without(self), removed: self.without(newer), voters: newer.voters };
         (!change.added.is_empty() || newer.voters != self.voters).then_some(change)

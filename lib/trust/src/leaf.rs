@@ -1,42 +1,42 @@
-//! A leaf of the chain: what one log entry did.
+//! Chain leaves. Each leaf records the effect of one log entry.
 
 use crate::hash::{Hash, LEAF_PREFIX, sha256};
 use crate::merkle::Frontier;
 
-/// The first byte of a leaf.
+/// The format version, which is the first byte of a leaf.
 const VERSION: u8 = 1;
-/// Bytes of a leaf. With its prefix it fits one block of SHA-256.
+/// Size of an encoded leaf. Together with its prefix, it fits in one SHA-256 block.
 pub const LEAF_BYTES: usize = 50;
 
-/// What kind of entry a leaf stands for.
+/// The kind of log entry that a leaf records.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
 pub enum Kind {
     /// A new leader's blank entry.
     Blank = 0,
-    /// A change of the group's members.
+    /// A membership change.
     Membership = 1,
-    /// A client's put, deletion or transaction, whether it wrote or not.
+    /// A client's put, deletion or transaction, even if it changed nothing.
     Write = 2,
-    /// Any other command: a session, a leader's settings, a level, a seal.
+    /// Any other command, such as a session, a leader's settings, a format level or a seal.
     Other = 3,
 }
 
-/// What one log entry did.
+/// The effect of one log entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Leaf {
-    /// What kind of entry it is.
+    /// The kind of entry.
     pub kind: Kind,
-    /// The group's revision after it. Each write has one of its own.
+    /// The group's revision after the entry. Each write has a unique revision.
     pub revision: u64,
-    /// A checksum of its outcome, or of the members. Replicas compare it; to a client it proves nothing.
+    /// A checksum of the entry's outcome or of the membership. Replicas compare it, but it proves nothing to a client.
     pub outcome: u64,
-    /// [`writes_root`] of what it wrote.
+    /// The [`writes_root`] of the entry's writes.
     pub writes: Hash,
 }
 
 impl Leaf {
-    /// The leaf's data.
+    /// Encodes the leaf.
     pub fn encode(&self) -> [u8; LEAF_BYTES] {
         let mut bytes = [0; LEAF_BYTES];
         (bytes[0], bytes[1]) = (VERSION, self.kind as u8);
@@ -46,7 +46,7 @@ impl Leaf {
         bytes
     }
 
-    /// `None`: the bytes are no leaf that this version knows.
+    /// Decodes a leaf. Returns `None` if it is malformed or has an unknown version or kind.
     pub fn decode(bytes: &[u8]) -> Option<Leaf> {
         let (&[VERSION, kind], rest) = bytes.split_first_chunk()? else {
             return None;
@@ -62,7 +62,7 @@ impl Leaf {
         })
     }
 
-    /// Its hash in the tree.
+    /// Returns the leaf's hash in the Merkle tree.
     pub fn hash(&self) -> Hash {
         let mut prefixed = [LEAF_PREFIX; 1 + LEAF_BYTES];
         prefixed[1..].copy_from_slice(&self.encode());
@@ -70,47 +70,48 @@ impl Leaf {
     }
 }
 
-/// A put, or the deletion of a key that was there.
+/// A put, or the deletion of an existing key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Write<'a> {
     /// The key.
     pub key: &'a [u8],
-    /// `None`: a deletion.
+    /// The value, or `None` for a deletion.
     pub value: Option<&'a [u8]>,
 }
 
 impl Write<'_> {
-    /// Its hash as a leaf: of 1 for a put or 0 for a deletion, the key's length as `u32`, the key, the value.
+    /// Returns the leaf hash of the write. It covers a tag (1 for a put, 0 for a deletion), the key length as a `u32`,
+    /// the key and the value.
     ///
     /// # Panics
-    /// The key has 4 GiB or more.
+    /// Panics if the key is 4 GiB or longer.
     pub fn hash(&self) -> Hash {
         sha256(&[&self.header(), self.key, self.value.unwrap_or_default()])
     }
 
-    /// What SHA-256 gets before key and value, with the prefix of a leaf.
+    /// Returns the bytes that are hashed before the key and value, including the leaf prefix.
     ///
     /// # Panics
-    /// The key has 4 GiB or more.
+    /// Panics if the key is 4 GiB or longer.
     pub fn header(&self) -> [u8; 6] {
-        let len = u32::try_from(self.key.len()).expect("keys are short");
+        let len = u32::try_from(self.key.len()).expect("keys are shorter than 4 GiB");
         let mut header = [LEAF_PREFIX, u8::from(self.value.is_some()), 0, 0, 0, 0];
         header[2..].copy_from_slice(&len.to_be_bytes());
         header
     }
 }
 
-/// The root of a tree of these writes, in the order of their keys.
+/// Returns the Merkle root of `writes`, sorted by key.
 pub fn writes_root<'a>(writes: impl IntoIterator<Item = Write<'a>>) -> Hash {
     let mut tree = Frontier::default();
     in_key_order(writes.into_iter(), |write| tree.push(write.hash()));
     tree.root()
 }
 
-/// Visits the writes of an entry in the order that they have in their tree.
+/// Visits an entry's writes in key order, which is their order in the tree.
 pub fn in_key_order<'a>(mut writes: impl Iterator<Item = Write<'a>>, mut visit: impl FnMut(Write<'a>)) {
     match (writes.next(), writes.next()) {
-        // Most entries, without an allocation.
+        // Most entries have a single write, so avoid allocating for them.
         (Some(only), None) => visit(only),
         (first, second) => {
             let mut all: Vec<Write<'a>> = first.into_iter().chain(second).chain(writes).collect();

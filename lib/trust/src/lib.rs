@@ -1,7 +1,7 @@
 //! TamperLock's formats and their verification (docs/formats/tamperlock.md).
 //!
-//! Nodes make proofs with it, and clients check them. It depends on no daemon, and does no input or output.
-//! A client begins with [`evidence::Evidence`], which is what it keeps in a file (docs/receipts.md).
+//! Nodes use this crate to build proofs, and clients use it to verify them. It depends on no daemon and performs no
+//! I/O. The entry point for clients is [`evidence::Evidence`], which they store in a file (docs/receipts.md).
 
 pub mod attested;
 mod broken;

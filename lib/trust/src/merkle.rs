@@ -1,32 +1,34 @@
-//! Merkle trees of RFC 6962 and RFC 9162: roots, and proofs of inclusion and of consistency.
+//! Merkle trees as in RFC 6962 and RFC 9162: roots, inclusion proofs and consistency proofs.
 //!
-//! A proof is a list of roots of ranges of leaves. [`inclusion_ranges`] and [`consistency_ranges`] say of which ones: the prover looks them up,
-//! and the verifier learns from them on which side each hash stands.
+//! A proof is a list of hashes, each the root of a range of leaves. [`inclusion_ranges`] and [`consistency_ranges`]
+//! compute the ranges. The prover looks up their roots, and the verifier uses them to decide whether each hash is a
+//! left or right sibling.
 
 use crate::hash::{EMPTY, Hash, node_hash};
 use serde::{Deserialize, Serialize};
 use std::ops::Range;
 
-/// Why a proof does not hold.
+/// The reason that a Merkle proof is invalid.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ProofError {
-    /// The leaf, or the older tree, is not within the tree.
-    #[error("it is about more leaves than the tree has")]
+    /// The leaf or the older tree lies outside the tree.
+    #[error("it refers to more leaves than the tree has")]
     Beyond,
-    /// It has more or fewer hashes than such a proof has.
-    #[error("it has {found} hashes, and needs {expected}")]
+    /// The proof has the wrong number of hashes.
+    #[error("it has {found} hashes, but needs {expected}")]
     Length {
-        /// Hashes of such a proof.
+        /// The required number of hashes.
         expected: usize,
-        /// Hashes of this one.
+        /// The actual number of hashes.
         found: usize,
     },
-    /// The hashes lead to another root.
-    #[error("its hashes lead to another root")]
+    /// The hashes produce a different root.
+    #[error("its hashes produce a different root")]
     OtherRoot,
 }
 
-/// The right edge of a tree, which is all that is needed to add leaves: the roots of its complete subtrees, the largest first.
+/// The right edge of a tree: the roots of its complete subtrees, largest first. This is all the state needed to append
+/// leaves.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Frontier {
     size: u64,
@@ -34,30 +36,31 @@ pub struct Frontier {
 }
 
 impl Frontier {
-    /// The number of leaves.
+    /// Returns the number of leaves.
     pub fn size(&self) -> u64 {
         self.size
     }
 
-    /// Whether the roots fit the size, and a leaf can be added. To be asked of one that was decoded.
+    /// Returns whether the roots match the size and a leaf can be appended. Call this after decoding a frontier.
     pub fn is_valid(&self) -> bool {
         self.size < u64::MAX >> 1 && self.roots.len() == self.size.count_ones() as usize
     }
 
-    /// Adds a leaf's hash.
+    /// Appends a leaf hash.
     pub fn push(&mut self, leaf: Hash) {
         self.push_subtree(0, leaf, |_, _| {});
     }
 
-    /// Adds a complete subtree of 2^`height` leaves. `completed` gets height and root of each larger subtree that is complete by it.
+    /// Appends a complete subtree of 2^`height` leaves. Calls `completed` with the height and root of each larger
+    /// subtree that this completes.
     ///
     /// # Panics
-    /// The size is no multiple of 2^`height`.
+    /// Panics if the current size is not a multiple of 2^`height`.
     pub fn push_subtree(&mut self, height: u32, root: Hash, mut completed: impl FnMut(u32, &Hash)) {
-        assert!(self.size.trailing_zeros() >= height, "a subtree of height {height} after {} leaves", self.size);
+        assert!(self.size.trailing_zeros() >= height, "cannot append a subtree of height {height} after {} leaves", self.size);
         let mut root = root;
         for above in 1..=(self.size >> height).trailing_ones() {
-            let left = self.roots.pop().expect("a root for each bit of the size");
+            let left = self.roots.pop().expect("there is one root for each set bit of the size");
             root = node_hash(&left, &root);
             completed(height + above, &root);
         }
@@ -65,7 +68,7 @@ impl Frontier {
         self.size += 1 << height;
     }
 
-    /// The root of the tree.
+    /// Returns the root of the tree.
     pub fn root(&self) -> Hash {
         let from_right = self.roots.iter().rev().copied();
         let root = from_right.reduce(|right, left| node_hash(&left, &right));
@@ -73,20 +76,22 @@ impl Frontier {
     }
 }
 
-/// The root of a tree with these leaf hashes.
+/// Returns the root of the tree with the given leaf hashes.
 pub fn root_of(leaves: impl IntoIterator<Item = Hash>) -> Hash {
     let mut tree = Frontier::default();
     leaves.into_iter().for_each(|leaf| tree.push(leaf));
     tree.root()
 }
 
-/// The children of a node with two leaves or more: the left one has the largest power of two that leaves some for the right one.
+/// Splits a node of two or more leaves into its children. The left child's size is the largest power of two below the
+/// node's size.
 fn children(node: &Range<u64>) -> (Range<u64>, Range<u64>) {
     let middle = node.start + (1 << (node.end - node.start - 1).ilog2());
     (node.start..middle, middle..node.end)
 }
 
-/// Goes down from the root towards `leaf` until `is_there`. Returns that node, and the siblings on the way, the lowest first.
+/// Descends from the root towards `leaf` until `is_target` returns true. Returns that node and the siblings along the
+/// path, lowest first.
 fn descend(size: u64, leaf: u64, is_there: impl Fn(&Range<u64>) -> bool) -> (Range<u64>, Vec<Range<u64>>) {
     let (mut node, mut siblings) = (0..size, Vec::new());
     while !is_there(&node) {
@@ -99,10 +104,10 @@ fn descend(size: u64, leaf: u64, is_there: impl Fn(&Range<u64>) -> bool) -> (Ran
     (node, siblings)
 }
 
-/// The ranges whose roots prove that a leaf is in the tree of `size` leaves.
+/// Returns the ranges whose roots prove that `leaf` is in a tree of `size` leaves.
 ///
 /// # Errors
-/// The tree has no such leaf.
+/// Returns an error if `leaf` is not less than `size`.
 pub fn inclusion_ranges(leaf: u64, size: u64) -> Result<Vec<Range<u64>>, ProofError> {
     if leaf >= size {
         return Err(ProofError::Beyond);
@@ -110,10 +115,10 @@ pub fn inclusion_ranges(leaf: u64, size: u64) -> Result<Vec<Range<u64>>, ProofEr
     Ok(descend(size, leaf, |node| node.end - node.start == 1).1)
 }
 
-/// The ranges whose roots prove that the tree of `to` leaves begins with the tree of `from` leaves.
+/// Returns the ranges whose roots prove that the tree of `from` leaves is a prefix of the tree of `to` leaves.
 ///
 /// # Errors
-/// `from` is larger.
+/// Returns an error if `from` is greater than `to`.
 pub fn consistency_ranges(from: u64, to: u64) -> Result<Vec<Range<u64>>, ProofError> {
     if from > to {
         return Err(ProofError::Beyond);
@@ -122,7 +127,7 @@ pub fn consistency_ranges(from: u64, to: u64) -> Result<Vec<Range<u64>>, ProofEr
         return Ok(Vec::new());
     }
     let (last, mut ranges) = descend(to, from - 1, |node| node.end == from);
-    // Otherwise it is the older tree, whose root the verifier has.
+    // A range that starts at 0 is the whole older tree, whose root the verifier already has.
     if last.start > 0 {
         ranges.insert(0, last);
     }
@@ -138,10 +143,10 @@ fn check_roots(are_equal: bool) -> Result<(), ProofError> {
     are_equal.then_some(()).ok_or(ProofError::OtherRoot)
 }
 
-/// Verifies that the tree of `size` leaves with this root has `hash` as its leaf number `leaf`.
+/// Verifies that `hash` is the leaf at index `leaf` in the tree with the given size and root.
 ///
 /// # Errors
-/// The proof does not show it.
+/// Returns an error if the proof is invalid.
 pub fn verify_inclusion(
     (leaf, hash): (u64, &Hash),
     (size, root): (u64, &Hash),
@@ -156,10 +161,10 @@ pub fn verify_inclusion(
     check_roots(found == *root)
 }
 
-/// Verifies that the newer tree begins with the older one. Each is given by size and root.
+/// Verifies that the older tree is a prefix of the newer one. Each tree is given by its size and root.
 ///
 /// # Errors
-/// The proof does not show it.
+/// Returns an error if the proof is invalid.
 pub fn verify_consistency(
     (from, old_root): (u64, &Hash),
     (to, new_root): (u64, &Hash),

@@ -1,4 +1,5 @@
-//! Signed notes (C2SP signed-note): a checkpoint with the signatures of nodes, as tools of transparency logs read it.
+//! Signed notes (C2SP signed-note): a checkpoint and the nodes' signatures, in the format that transparency log tools
+//! read.
 
 use crate::checkpoint::Checkpoint;
 use crate::hash::sha256;
@@ -7,14 +8,14 @@ use base64::engine::general_purpose::STANDARD;
 use std::fmt;
 use std::str::FromStr;
 
-/// The algorithm's byte before a public key.
+/// The algorithm identifier that precedes a public key.
 const ED25519: u8 = 1;
-/// Begins the line of a signature.
+/// The prefix of a signature line.
 const DASH: &str = "\u{2014} ";
-/// The most signatures of a note that is read. The specification asks for 16 at least.
+/// Maximum number of signatures accepted in a note. The specification requires support for at least 16.
 pub const SIGNATURES_MAX: usize = 128;
 
-/// Why a text is no note, no verifier key, or no file of a client.
+/// An error from parsing a note, a verifier key or an evidence file.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
 pub struct Malformed(String);
@@ -24,13 +25,13 @@ impl Malformed {
         Malformed(why.into())
     }
 
-    /// Says which part of something larger is meant.
+    /// Prefixes the message with the part of the input that failed to parse.
     pub(crate) fn within(self, part: &str) -> Malformed {
         Malformed(format!("{part}: {}", self.0))
     }
 }
 
-/// Whether a key's name may not have this character.
+/// Returns whether `c` is forbidden in a key name.
 fn is_barred(c: char) -> bool {
     c.is_whitespace() || c.is_control() || c == '+'
 }
@@ -47,23 +48,23 @@ pub struct VerifierKey {
 }
 
 impl VerifierKey {
-    /// The key of a node. What a key's name may not have (spaces, `+`, control characters) becomes `_`.
+    /// Creates a node's key. Whitespace, `+` and control characters in the name are replaced with `_`.
     pub fn new(node: &str, public_key: [u8; 32]) -> VerifierKey {
         let name = node.replace(is_barred, "_");
         VerifierKey { name, public_key }
     }
 
-    /// The name under which it signs.
+    /// Returns the name used in signature lines.
     pub fn name(&self) -> &str {
         &self.name
     }
 
-    /// The Ed25519 key.
+    /// Returns the Ed25519 public key.
     pub fn public_key(&self) -> &[u8; 32] {
         &self.public_key
     }
 
-    /// The four bytes by which a signature names its key.
+    /// Returns the four-byte ID by which a signature refers to this key.
     fn id(&self) -> [u8; 4] {
         let name = self.name.as_bytes();
         let [a, b, c, d, ..] = sha256(&[name, b"\n", &[ED25519], &self.public_key]);
@@ -71,7 +72,7 @@ impl VerifierKey {
     }
 }
 
-/// `NAME+ID+KEY`, as verifiers take it.
+/// Formats the key as `NAME+ID+KEY`, the form that verifiers accept.
 impl fmt::Display for VerifierKey {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let id = u32::from_be_bytes(self.id());
@@ -84,7 +85,7 @@ impl FromStr for VerifierKey {
     type Err = Malformed;
 
     fn from_str(text: &str) -> Result<VerifierKey, Malformed> {
-        let form = || Malformed::new("a verifier key has the form NAME+ID+KEY");
+        let form = || Malformed::new("a verifier key must have the form NAME+ID+KEY");
         let (name, rest) = text.split_once('+').ok_or_else(form)?;
         let (_id, key) = rest.split_once('+').ok_or_else(form)?;
         if !is_name(name) {
@@ -93,22 +94,22 @@ impl FromStr for VerifierKey {
         let bytes = STANDARD.decode(key).unwrap_or_default();
         let public_key = bytes.strip_prefix(&[ED25519]);
         let Some(public_key) = public_key.and_then(|key| key.try_into().ok()) else {
-            return Err(Malformed(format!("the key of {name} is no Ed25519 key")));
+            return Err(Malformed(format!("the key of {name} is not an Ed25519 key")));
         };
         let key = VerifierKey::new(name, public_key);
         if key.to_string() != text {
-            let why = format!("the id of {name} does not fit its name and key");
+            let why = format!("the key ID of {name} does not match its name and key");
             return Err(Malformed(why));
         }
         Ok(key)
     }
 }
 
-/// One line of signature.
+/// One signature line of a note.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Signature {
     name: String,
-    /// The key's id, then the signature.
+    /// The key ID followed by the signature.
     bytes: Vec<u8>,
 }
 
@@ -121,27 +122,27 @@ impl Signature {
     }
 }
 
-/// A checkpoint with signatures, which nobody has verified yet.
+/// A checkpoint with unverified signatures.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Note {
-    /// What is signed.
+    /// The signed checkpoint.
     pub checkpoint: Checkpoint,
     signatures: Vec<Signature>,
 }
 
 impl Note {
-    /// A note without a signature.
+    /// Creates an unsigned note.
     pub fn new(checkpoint: Checkpoint) -> Note {
         let signatures = Vec::new();
         Note { checkpoint, signatures }
     }
 
-    /// Adds what [`Checkpoint::sign`] gave for this key.
+    /// Adds a signature that [`Checkpoint::sign`] produced for `key`.
     pub fn add_signature(&mut self, key: &VerifierKey, signature: &[u8]) {
         self.signatures.push(Signature { name: key.name.clone(), bytes: [&key.id()[..], signature].concat() });
     }
 
-    /// The signatures that claim to be by this key: they have its name and its id.
+    /// Returns the signatures whose name and key ID match `key`, without verifying them.
     pub(crate) fn signatures_of(&self, key: &VerifierKey) -> impl Iterator<Item = &[u8]> {
         let id = key.id();
         let named = self.signatures.iter().filter(|line| line.name == key.name);
@@ -149,24 +150,24 @@ impl Note {
     }
 }
 
-/// Takes only what [`Note`] would write the same way. So the text that is verified is the text that was read.
+/// Accepts only the canonical encoding of a [`Note`], so that the verified text is exactly the text that was read.
 impl FromStr for Note {
     type Err = Malformed;
 
     fn from_str(note: &str) -> Result<Note, Malformed> {
         if note.contains(|c: char| c.is_control() && c != '\n') {
-            return Err(Malformed::new("it has a control character"));
+            return Err(Malformed::new("the note contains a control character"));
         }
         let Some((text, lines)) = note.rsplit_once("\n\n") else {
-            return Err(Malformed::new("it lacks the empty line before signatures"));
+            return Err(Malformed::new("the empty line before the signatures is missing"));
         };
         let checkpoint = parse_checkpoint(text)?;
         if !lines.ends_with('\n') {
-            let why = "it does not end with a signature and a line end";
+            let why = "the note does not end with a signature and a newline";
             return Err(Malformed::new(why));
         }
         if lines.lines().count() > SIGNATURES_MAX {
-            let why = format!("it has more than {SIGNATURES_MAX} signatures");
+            let why = format!("the note has more than {SIGNATURES_MAX} signatures");
             return Err(Malformed(why));
         }
         let signatures = lines.lines().zip(1..).map(|(line, number)| {
@@ -177,22 +178,22 @@ impl FromStr for Note {
     }
 }
 
-/// Extension lines are refused: nodes sign none.
+/// Parses the text of a checkpoint. Extension lines are rejected, because nodes never sign any.
 fn parse_checkpoint(text: &str) -> Result<Checkpoint, Malformed> {
     let lines: Vec<&str> = text.splitn(4, '\n').collect();
     let [origin, size, root] = lines[..] else {
-        let why = "its text is not three lines: origin, size, root";
+        let why = "the checkpoint must have three lines: origin, size, root";
         return Err(Malformed::new(why));
     };
     if origin.is_empty() {
-        return Err(Malformed::new("its origin is empty"));
+        return Err(Malformed::new("the origin is empty"));
     }
     let number = size.parse::<u64>().ok();
     let Some(size) = number.filter(|number| number.to_string() == size) else {
-        return Err(Malformed::new("its size is no plain decimal number"));
+        return Err(Malformed::new("the size is not a canonical decimal number"));
     };
     let Ok(root) = STANDARD.decode(root).unwrap_or_default().try_into() else {
-        return Err(Malformed::new("its root is not 32 bytes in base64"));
+        return Err(Malformed::new("the root is not 32 bytes in base64"));
     };
     let origin = origin.to_owned();
     Ok(Checkpoint { origin, size, root })

@@ -1,4 +1,4 @@
-//! Receipts: the proof that a write is in the tree of a checkpoint.
+//! Receipts, which prove that a write is included in a checkpoint's tree.
 
 use crate::broken::Broken;
 use crate::checkpoint::Checkpoint;
@@ -6,17 +6,17 @@ use crate::hash::Hash;
 use crate::leaf::{Kind, Leaf, Write, writes_root};
 use crate::merkle::verify_inclusion;
 
-/// A put, or the deletion of a key that was there: a [`Write`] that owns its bytes.
+/// An owned [`Write`]: a put, or the deletion of an existing key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Written {
     /// The key.
     pub key: Vec<u8>,
-    /// `None`: a deletion.
+    /// The value, or `None` for a deletion.
     pub value: Option<Vec<u8>>,
 }
 
 impl Written {
-    /// It, borrowed.
+    /// Borrows the key and value as a [`Write`].
     pub fn as_write(&self) -> Write<'_> {
         Write { key: &self.key, value: self.value.as_deref() }
     }
@@ -25,23 +25,25 @@ impl Written {
 /// The claim that a write is in a tree, with its proof.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Receipt {
-    /// The revision that the write's answer had.
+    /// The revision that the write returned.
     pub revision: u64,
-    /// All that it wrote. `None`: the receipt proves that there was such a write, not what it wrote.
+    /// All puts and deletions of the write. If `None`, the receipt proves that the write happened, but not its
+    /// contents.
     pub writes: Option<Vec<Written>>,
-    /// The number of its leaf, from 0.
+    /// The zero-based index of the write's leaf.
     pub leaf: u64,
-    /// That leaf.
+    /// The contents of the leaf.
     pub data: Leaf,
-    /// The hashes of RFC 6962, from the leaf upwards.
+    /// The RFC 6962 inclusion proof, from the leaf upwards.
     pub path: Vec<Hash>,
 }
 
 impl Receipt {
-    /// Verifies the claim against a checkpoint, whose signatures the caller verifies.
+    /// Verifies the receipt against a checkpoint. The caller must verify the checkpoint's signatures.
     ///
     /// # Errors
-    /// The leaf is not in that tree, or not that of this write. [`Broken::OtherWrites`] only if all else holds.
+    /// Returns an error if the leaf is not in the tree or does not match the write. [`VerifyError::WritesMismatch`] is
+    /// returned only if all other checks pass.
     pub fn verify(&self, checkpoint: &Checkpoint) -> Result<(), Broken> {
         let (leaf, revision) = (self.leaf, self.revision);
         let tree = (checkpoint.size, &checkpoint.root);

@@ -1,6 +1,7 @@
-//! The text that a client signs, so that no node can invent or alter its write (docs/formats/bft.md).
+//! The message that a client signs so that no node can forge or alter its write (docs/formats/bft.md).
 //!
-//! It has the cluster, the idempotency key, an expiry, and the transaction: comparisons first, then the operations of each branch, in order.
+//! The message contains the cluster ID, the idempotency key, an expiry time and the transaction: first the comparisons,
+//! then the operations of each branch, in order.
 
 use crate::note::Malformed;
 use base64::Engine;
@@ -9,7 +10,7 @@ use ed25519_dalek::{Signature, Signer, SigningKey, VerifyingKey};
 use std::fmt;
 use std::str::FromStr;
 
-/// How a comparison compares.
+/// A comparison operator.
 #[derive(Clone, Copy, Debug)]
 #[repr(u8)]
 pub enum Operator {
@@ -23,35 +24,35 @@ pub enum Operator {
     Greater = b'>',
 }
 
-/// What a comparison compares, with its constant.
+/// The attribute of a key that is compared, and the constant that it is compared with.
 #[derive(Clone, Copy, Debug)]
 pub enum Operand<'a> {
     /// The key's value.
     Value(&'a [u8]),
-    /// The number of its writes.
+    /// The number of writes to the key.
     Version(u64),
-    /// The revision of its creation.
+    /// The revision at which the key was created.
     CreateRevision(u64),
-    /// The revision of its last write.
+    /// The revision of the last write to the key.
     ModRevision(u64),
 }
 
-/// The branch of an operation. A put or a deletion alone is the success of a transaction.
+/// The transaction branch of an operation. A standalone put or deletion uses the success branch.
 #[derive(Clone, Copy, Debug)]
 #[repr(u8)]
 pub enum Branch {
-    /// All comparisons hold.
+    /// Runs if all comparisons are true.
     Success = b'S',
-    /// One does not.
+    /// Runs if any comparison is false.
     Failure = b'F',
 }
 
-/// The text of one write.
+/// The message that is signed for one write.
 #[derive(Clone, Debug)]
 pub struct SignedText(Vec<u8>);
 
 impl SignedText {
-    /// The text of a write without comparisons or operations yet. `cluster`: its id.
+    /// Starts a message with no comparisons or operations. `cluster` is the cluster ID.
     pub fn new(cluster: &str, idempotency_key: &str, expires_unix_ms: u64) -> SignedText {
         let mut text = SignedText(b"maree-db/signed-write\n".to_vec());
         text.field(cluster.as_bytes());
@@ -60,7 +61,7 @@ impl SignedText {
         text
     }
 
-    /// Adds bytes after their length, so that no two writes have one text.
+    /// Appends a length-prefixed field, so that different writes never encode to the same message.
     fn field(&mut self, bytes: &[u8]) {
         self.0.extend_from_slice(&(bytes.len() as u64).to_be_bytes());
         self.0.extend_from_slice(bytes);
@@ -86,7 +87,7 @@ impl SignedText {
         self.field(value);
     }
 
-    /// Adds the TTL of the put before.
+    /// Adds the TTL of the preceding put.
     pub fn ttl(&mut self, branch: Branch, ttl_ms: u64) {
         self.0.extend_from_slice(&[branch as u8, b't']);
         self.field(&ttl_ms.to_be_bytes());
@@ -104,7 +105,7 @@ impl SignedText {
         self.field(key);
     }
 
-    /// Adds the read of `[start, end)`; an empty `end` is the end of all keys.
+    /// Adds a read of `[start, end)`. An empty `end` means the end of the keyspace.
     pub fn range(&mut self, branch: Branch, start: &[u8], end: &[u8], limit: u32) {
         self.0.extend_from_slice(&[branch as u8, b'r']);
         self.field(start);
@@ -112,30 +113,31 @@ impl SignedText {
         self.field(&u64::from(limit).to_be_bytes());
     }
 
-    /// The bytes that are signed.
+    /// Returns the bytes that are signed.
     pub fn as_bytes(&self) -> &[u8] {
         &self.0
     }
 
-    /// Its Ed25519 signature.
+    /// Signs the message with Ed25519.
     pub fn sign(&self, key: &SigningKey) -> [u8; 64] {
         key.sign(&self.0).to_bytes()
     }
 
-    /// Whether this is its signature by that key.
+    /// Returns whether `signature` is a valid signature of the message by `public_key`.
     pub fn is_signed_by(&self, public_key: &[u8], signature: &[u8]) -> bool {
         is_signature(public_key, &self.0, signature)
     }
 }
 
-/// A client's signature as requests carry it: the public key in base64, the expiry, and the signature in base64, with spaces between them.
+/// A client's signature on a request. Its text form is the base64 public key, the expiry and the base64 signature,
+/// separated by spaces.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct WriteSignature {
     /// The client's Ed25519 key.
     pub public_key: [u8; 32],
-    /// The write takes effect before this time, in milliseconds since 1970, or never.
+    /// The expiry in Unix milliseconds. The write takes effect before this time or not at all.
     pub expires_unix_ms: u64,
-    /// Of the [`SignedText`].
+    /// The signature of the [`SignedText`].
     pub signature: [u8; 64],
 }
 
@@ -156,20 +158,20 @@ impl FromStr for WriteSignature {
         }
         let [key, expires, signature] = text.split_ascii_whitespace().collect::<Vec<_>>()[..] else {
             return Err(Malformed::new(
-                "three parts are wanted, with spaces between them: public key, expiry, signature",
+                "expected three parts separated by spaces: public key, expiry, signature",
             ));
         };
         Ok(WriteSignature {
             public_key: bytes(key, "the public key")?,
             expires_unix_ms: expires
                 .parse()
-                .map_err(|_| Malformed::new("the expiry is no number of milliseconds since 1970"))?,
+                .map_err(|_| Malformed::new("the expiry is not a Unix time in milliseconds"))?,
             signature: bytes(signature, "the signature")?,
         })
     }
 }
 
-/// Whether the bytes are a key and its signature of the text, by the strict rules of Ed25519.
+/// Returns whether `signature` is valid for `text` and `public_key` under strict Ed25519 verification.
 pub(crate) fn is_signature(public_key: &[u8], text: &[u8], signature: &[u8]) -> bool {
     let both = VerifyingKey::try_from(public_key).ok().zip(Signature::from_slice(signature).ok());
     both.is_some_and(|(key, signature)| key.verify_strict(text, &signature).is_ok())

@@ -1,23 +1,26 @@
-//! Which hashes of a tree are stored: those of every eighth height, as in C2SP's tlog-tiles. All others follow from at most 256 of them.
+//! Tiled storage of tree hashes. As in C2SP tlog-tiles, only every eighth height is stored. Every other hash is
+//! computed from at most 256 stored ones.
 
 use crate::hash::Hash;
 use crate::merkle::Frontier;
 use std::ops::Range;
 
-/// Heights between two levels. Hash `n` of level `l` is the root of the leaves from `n * 256^l` on.
+/// Tree height between two stored levels. Hash `n` of level `l` is the root of the `256^l` leaves starting at
+/// `n * 256^l`.
 pub const HEIGHT: u32 = 8;
-/// Hashes of a whole tile.
+/// Number of hashes in a full tile.
 pub const WIDTH: u64 = 1 << HEIGHT;
 
-/// The largest size up to this one that ends with a whole tile. Its root can be computed for ever, also when the leaves are pruned.
+/// Rounds `size` down to a tile boundary. The root at that size can be computed even after the leaves are pruned.
 pub fn whole_tiles(size: u64) -> u64 {
     size - size % WIDTH
 }
 
-/// The root of a range that is a node of a tree: the tree itself, or a range of a proof. `read` gives the stored hashes of a level, by number: it is called once for each level.
+/// Computes the root of `range`, which must be a tree node: the whole tree or a range from a proof. `read` returns the
+/// stored hashes of a level by index, and is called once per level.
 ///
 /// # Errors
-/// Those of `read`.
+/// Returns any error from `read`.
 pub fn range_root<E>(
     range: &Range<u64>,
     mut read: impl FnMut(u32, Range<u64>) -> Result<Vec<Hash>, E>,

@@ -1,4 +1,4 @@
-//! The files of clients, and their verification.
+//! Tests of parsing and verifying evidence files.
 
 use super::{checkpoint, leaf, prefix, receipt, root, signed, written};
 use crate::checkpoint::Checkpoint;
@@ -13,7 +13,7 @@ fn read(text: &str) -> Evidence {
     Evidence::from_file(text.as_bytes()).unwrap()
 }
 
-/// A receipt's file with another value in one field.
+/// Returns a receipt file in which the field at `pointer` is replaced with `value`.
 fn edited(pointer: &str, value: Value) -> String {
     let mut file: Value = serde_json::from_str(&receipt(290, 300).to_file()).unwrap();
     *file.pointer_mut(pointer).unwrap() = value;
@@ -52,9 +52,9 @@ fn a_malformed_file_says_what_is_wrong() {
     let whole = receipt(290, 300).to_file();
     for (text, expected) in [
         (" \n".to_owned(), "empty"),
-        ("<html>".to_owned(), "no JSON, and no note"),
+        ("<html>".to_owned(), "neither JSON nor a signed note"),
         (whole[..whole.len() / 2].to_owned(), "EOF"),
-        (" ".repeat(FILE_BYTES_MAX + 1), "more than 32 MiB"),
+        (" ".repeat(FILE_BYTES_MAX + 1), "larger than 32 MiB"),
         (json!({"remedy": ""}).to_string(), "error message"),
         (json!({"version": 2}).to_string(), "version 2"),
         ("{}".to_owned(), "missing field `checkpoint`"),
@@ -63,7 +63,7 @@ fn a_malformed_file_says_what_is_wrong() {
         (edited("/voters", json!(129)), "keys: there must be 1 to"),
         (edited("/revision", json!("-1")), "an integer"),
         (edited("/leaf", Value::Null), "needs leaf, data and path"),
-        (edited("/data", json!("AAAA")), "no leaf"),
+        (edited("/data", json!("AAAA")), "unknown leaf format"),
         (edited("/path/0", json!("AAAA")), "32 bytes"),
         (edited("/writes/0/key", json!("a key")), "base64"),
         (whole.replace("\"value\"", "\"vaule\""), "unknown field"),
@@ -83,18 +83,18 @@ fn an_edited_receipt_says_what_does_not_hold() {
     for (pointer, value, expected) in [
         ("/checkpoint", json!(resized), "signature of node1"),
         ("/checkpoint", note(300, &[1, 4]), "1 of 3 voters"),
-        ("/checkpoint", note(301, &[1, 2]), "fails"),
+        ("/checkpoint", note(301, &[1, 2]), "is invalid"),
         ("/voters", json!(4), "2 of 4 voters"),
-        ("/anchor/root", hash(), "the 256 earlier ones fails"),
+        ("/anchor/root", hash(), "from 256 to 300 entries is invalid"),
         ("/anchor/size", json!(301), "more leaves"),
-        ("/leaf", json!(291), "entry 291 is in the checkpoint fails"),
-        ("/path/1", hash(), "another root"),
+        ("/leaf", json!(291), "inclusion proof for entry 291 is invalid"),
+        ("/path/1", hash(), "different root"),
         ("/path", json!([]), "has 0 hashes"),
         ("/revision", json!(1291), "revision 1290, not 1291"),
-        ("/writes/0/key", json!("AAAA"), "not written exactly"),
-        ("/writes/0/value", json!(""), "not written exactly"),
-        ("/writes/0/value", Value::Null, "not written exactly"),
-        ("/writes", json!([]), "not written exactly"),
+        ("/writes/0/key", json!("AAAA"), "not write exactly"),
+        ("/writes/0/value", json!(""), "not write exactly"),
+        ("/writes/0/value", Value::Null, "not write exactly"),
+        ("/writes", json!([]), "not write exactly"),
     ] {
         let why = read(&edited(pointer, value)).verify().unwrap_err();
         assert!(why.to_string().contains(expected), "{pointer}: {why}");

@@ -1,6 +1,7 @@
-//! Exact bytes. Clients keep files for years: if one of these tests fails, those files are worthless.
+//! Tests of the exact encodings. Clients store files for years, and a failure here means that those files no longer
+//! verify.
 //!
-//! The expected values were computed without this crate, with Python's hashlib and OpenSSL.
+//! The expected values were computed independently, with Python's hashlib and OpenSSL.
 
 use super::{leaf, receipt};
 use crate::evidence::Evidence;
@@ -30,7 +31,7 @@ fn a_put_and_a_deletion_have_this_root() {
     assert_eq!(hex(&root), "440dbbf82860fb64190050043d4d859cc9c7c456fa60b5bfb059a6db3065a923");
 }
 
-/// It has a note, verifier keys, and both kinds of proof.
+/// The file covers a note, verifier keys and both kinds of proof.
 #[test]
 fn a_receipt_file_has_these_bytes() {
     let file = include_str!("receipt-v1.json");

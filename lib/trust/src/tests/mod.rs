@@ -1,4 +1,4 @@
-//! Tests of the whole crate, with the trees and signers that they share.
+//! The crate's tests, and their shared tree and signer fixtures.
 
 mod evidence;
 mod format;
@@ -17,12 +17,12 @@ use ed25519_dalek::SigningKey;
 use proptest::test_runner::{Config, RngSeed};
 use std::ops::Range;
 
-/// The same cases in each run.
+/// Returns a proptest configuration that generates the same cases on every run.
 fn seeded(cases: u32) -> Config {
     Config { cases, rng_seed: RngSeed::Fixed(6962), failure_persistence: None, ..Config::default() }
 }
 
-/// What entry `number` writes.
+/// Returns the write of entry `number`.
 fn written(number: u64) -> Written {
     Written { key: format!("key{number}").into(), value: Some(b"value".into()) }
 }
@@ -31,7 +31,7 @@ fn leaf(number: u64) -> Leaf {
     Leaf { kind: Kind::Write, revision: 1000 + number, outcome: 7, writes: written(number).as_write().hash() }
 }
 
-/// The root of some leaves of the one history that these tests have.
+/// Returns the root of a range of leaves in the shared test history.
 fn root(range: Range<u64>) -> Hash {
     root_of(range.map(|number| leaf(number).hash()))
 }
@@ -71,7 +71,7 @@ fn signed(checkpoint: Checkpoint, nodes: &[u8]) -> Note {
     note
 }
 
-/// The receipt of an entry, signed by two of three nodes.
+/// Returns the receipt for an entry, signed by two of three nodes.
 fn receipt(number: u64, size: u64) -> Evidence {
     Evidence {
         others: Vec::new(),

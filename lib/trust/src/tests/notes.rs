@@ -1,4 +1,4 @@
-//! Notes, verifier keys, and majorities of them.
+//! Tests of notes, verifier keys and majority checks.
 
 use super::{checkpoint, key, keys, secret, seeded, signed};
 use crate::Broken;
@@ -85,7 +85,7 @@ fn a_malformed_note_says_what_is_wrong() {
         (note.replace('\n', "\r\n"), "control character"),
         (note.replace('\u{2014}', "-"), "signature 1"),
         (note.replace("node1", "node+1"), "signature 1"),
-        (note.trim_end().to_owned(), "line end"),
+        (note.trim_end().to_owned(), "newline"),
         (Note::new(checkpoint(5)).to_string(), "a signature"),
         (crowded, "more than 128"),
     ] {
@@ -101,8 +101,8 @@ fn a_malformed_key_says_what_is_wrong() {
         ("node1".to_owned(), "NAME+ID+KEY"),
         (key.replace("node1", ""), "NAME+ID+KEY"),
         (key.replace("node1", "node 1"), "NAME+ID+KEY"),
-        (key.replace("node1", "node2"), "does not fit"),
-        (key[..key.len() - 4].to_owned(), "no Ed25519 key"),
+        (key.replace("node1", "node2"), "does not match"),
+        (key[..key.len() - 4].to_owned(), "not an Ed25519 key"),
     ] {
         let why = text.parse::<VerifierKey>().unwrap_err().to_string();
         assert!(why.contains(expected), "{text}: {why}");

@@ -1,4 +1,4 @@
-//! Roots, proofs, tiles and leaves.
+//! Tests of roots, proofs, tiles and leaves.
 
 use super::{inclusion, leaf, prefix, root, seeded};
 use crate::hash::{EMPTY, Hash, leaf_hash};
@@ -11,10 +11,10 @@ use proptest::prelude::*;
 use std::ops::Range;
 use std::sync::LazyLock;
 
-/// Leaves of a tree that has stored hashes on three levels.
+/// Size of a tree that has stored hashes on three levels.
 const LARGE: u64 = WIDTH * WIDTH + 3 * WIDTH + 5;
 
-/// The stored hashes of that tree, by level.
+/// The stored hashes of the tree of `LARGE` leaves, by level.
 static LEVELS: LazyLock<[Vec<Hash>; 3]> = LazyLock::new(|| {
     let above = |level: &[Hash]| -> Vec<Hash> {
         let tiles = level.as_chunks::<256>().0;
@@ -32,12 +32,12 @@ fn stored(level: u32, numbers: Range<u64>) -> Vec<Hash> {
     LEVELS[level as usize][at(numbers.start)..at(numbers.end)].to_vec()
 }
 
-/// A number below a size, and the size.
+/// Generates `(index, size)` pairs with `index < size`.
 fn within(sizes: Range<u64>) -> impl Strategy<Value = (u64, u64)> {
     sizes.prop_flat_map(|size| (0..size, Just(size)))
 }
 
-/// All proofs that differ from this one by a bit in one hash, or by one hash more or less.
+/// Returns variants of `proof` with one bit flipped in a hash, one hash added or one hash removed.
 fn tampered(proof: &[Hash], bit: u8) -> Vec<Vec<Hash>> {
     let mut all = vec![[proof, &[EMPTY]].concat()];
     for at in 0..proof.len() {
@@ -106,7 +106,7 @@ proptest! {
             };
             prop_assert!(holds(old.root, new, &old.path));
             prop_assert!(!holds(flipped(old.root, bit), new, &old.path));
-            // Each tree begins with the empty one.
+            // The empty tree is a prefix of every tree.
             prop_assert_eq!(holds(old.root, flipped(new, bit), &old.path), from == 0);
             for proof in tampered(&old.path, bit) {
                 prop_assert!(!holds(old.root, new, &proof));
@@ -137,7 +137,7 @@ proptest! {
         prop_assert_eq!(root, writes_root(writes.iter().rev().copied()));
         for at in 0..writes.len() {
             let mut other = writes.clone();
-            // An empty value is no deletion.
+            // An empty value must hash differently from a deletion.
             other[at].value = other[at].value.xor(Some(b""));
             prop_assert_ne!(root, writes_root(other.clone()));
             other.remove(at);

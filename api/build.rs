@@ -1,11 +1,11 @@
-//! Compiles the protos without `protoc`, and keeps their descriptors for gRPC reflection.
+//! Compiles the protos without `protoc` and saves their descriptors for gRPC reflection.
 
 use prost::Message;
 use prost_types::FieldDescriptorProto;
 use prost_types::field_descriptor_proto::{Label, Type};
 use std::path::PathBuf;
 
-/// Files whose messages are JSON documents of the REST API as they are.
+/// Files whose messages also serve as JSON documents of the REST API.
 const DOCUMENTS: [&str; 7] = [
     "mareedb/v1/partition.proto",
     "mareedb/v1/auth.proto",
@@ -15,12 +15,13 @@ const DOCUMENTS: [&str; 7] = [
     "mareedb/v1/console.proto",
     "mareedb/v1/trust.proto",
 ];
-/// Documents that clients send. A misspelt field would be a right that is silently not taken away.
+/// Documents that clients send. They reject unknown fields, because a misspelt field could silently fail to revoke a
+/// permission.
 const REQUESTS: [&str; 8] =
     ["AuthChange", "UserChange", "RoleChange", "TokenChange", "Rights", "Policy", "User", "Role"];
 const SERDE: &str = "#[derive(serde::Serialize, serde::Deserialize)] #[serde(default)]";
 
-/// The module of `rest::fields` that gives a field its form in JSON; `None`: serde's own will do.
+/// Returns the `rest::fields` module that encodes `field` in JSON, or `None` if serde's default encoding applies.
 fn json_form(field: &FieldDescriptorProto) -> Option<&'static str> {
     let is_large = field.name().ends_with("revision") || field.name() == "log_index";
     match field.r#type() {
@@ -52,7 +53,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     println!("cargo:rerun-if-changed=proto");
     let descriptors = protox::compile(files, ["proto"])?;
     let out = PathBuf::from(std::env::var("OUT_DIR")?).join("mareedb_v1.bin");
-    // tonic's own option for this is ignored when it is handed compiled descriptors.
+    // tonic ignores its own option for this when it is given precompiled descriptors.
     std::fs::write(out, descriptors.encode_to_vec())?;
     let mut builder = tonic_prost_build::configure().bytes(".").skip_debug([".mareedb.v1.UserChange"]);
     for file in &descriptors.file {

@@ -3,10 +3,10 @@
 use std::fmt;
 use std::str::FromStr;
 
-/// Every error code that a client can get. Several may share an HTTP status or a gRPC code.
+/// An error code that a client can receive. Several codes may share an HTTP status or a gRPC code.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub enum ErrorCode {
-    /// The request is malformed, or asks for something impossible.
+    /// The request is malformed or invalid.
     BadRequest,
     /// The key is longer than the limit.
     KeyTooLarge,
@@ -16,34 +16,34 @@ pub enum ErrorCode {
     NotFound,
     /// The condition of a conditional write did not hold; nothing was written.
     PreconditionFailed,
-    /// The requested revision is older than the history that is kept.
+    /// The requested revision is older than the retained history.
     RevisionCompacted,
     /// The idempotency key was used for another request; nothing was written.
     IdempotencyKeyReused,
-    /// The node has too much to do; nothing was done.
+    /// The node is overloaded and did not execute the request.
     Overloaded,
-    /// The space quota is reached; nothing was written. Deletes still go through.
+    /// The storage quota is exhausted, and nothing was written. Deletes are still accepted.
     QuotaExceeded,
     /// The client may not make this request.
     Forbidden,
-    /// This version does not support it.
+    /// This version does not support the request.
     Unsupported,
-    /// No quorum of the replicas answers; nothing was done.
+    /// A quorum of replicas is not reachable. The request was not executed.
     NoQuorum,
-    /// The node does not serve yet.
+    /// The node is not ready to serve requests.
     NotReady,
-    /// The time ran out before the outcome was known: a write may have taken effect, or may still do so.
+    /// The request timed out before its outcome was known. A write may have taken effect, or may still do so.
     OutcomeUnknown,
-    /// The request has no credentials where it needs some, or they do not hold; nothing was done.
+    /// Required credentials are missing or invalid. The request was not executed.
     Unauthenticated,
-    /// The user lacks the right; nothing was done.
+    /// The user does not have the required permission. The request was not executed.
     PermissionDenied,
-    /// The keys of a transaction are in more than one partition; nothing was done.
+    /// The keys of a transaction span more than one partition. The transaction was not executed.
     TxnSpansPartitions,
 }
 
 impl ErrorCode {
-    /// All codes, in the order of the contract.
+    /// All error codes, in declaration order.
     pub const ALL: [ErrorCode; 17] = [
         ErrorCode::BadRequest,
         ErrorCode::KeyTooLarge,
@@ -64,7 +64,7 @@ impl ErrorCode {
         ErrorCode::TxnSpansPartitions,
     ];
 
-    /// The code as clients see it, such as `BAD_REQUEST`.
+    /// Returns the code as clients see it, such as `BAD_REQUEST`.
     pub const fn as_str(self) -> &'static str {
         match self {
             ErrorCode::BadRequest => "BAD_REQUEST",
@@ -87,7 +87,7 @@ impl ErrorCode {
         }
     }
 
-    /// The HTTP status of the response.
+    /// Returns the HTTP status for this error.
     pub const fn http_status(self) -> u16 {
         match self {
             ErrorCode::BadRequest | ErrorCode::KeyTooLarge => 400,
@@ -107,7 +107,7 @@ impl ErrorCode {
         }
     }
 
-    /// The gRPC code of the status.
+    /// Returns the gRPC status code for this error.
     pub const fn grpc_code(self) -> tonic::Code {
         match self {
             ErrorCode::BadRequest
@@ -127,18 +127,20 @@ impl ErrorCode {
         }
     }
 
-    /// The number of the gRPC code.
+    /// Returns the numeric value of the gRPC status code.
     pub const fn grpc_number(self) -> i32 {
         self.grpc_code() as i32
     }
 
-    /// Whether the same request may succeed when it is simply sent again. Not so for [`ErrorCode::OutcomeUnknown`]:
-    /// a write without an idempotency key could take effect twice.
+    /// Returns whether retrying the same request is safe and may succeed.
+    ///
+    /// This is false for [`ErrorCode::OutcomeUnknown`], because a write without an idempotency key could take effect
+    /// twice.
     pub const fn retryable(self) -> bool {
         matches!(self, ErrorCode::Overloaded | ErrorCode::NoQuorum | ErrorCode::NotReady)
     }
 
-    /// Seconds after which to send the same request again; `None`: not known.
+    /// Returns the number of seconds to wait before retrying, if known.
     pub const fn retry_after_s(self) -> Option<u32> {
         match self {
             ErrorCode::Overloaded => Some(1),
@@ -146,41 +148,41 @@ impl ErrorCode {
         }
     }
 
-    /// What a person can do about it, unless the error has a more specific remedy.
+    /// Returns the default remedy, which applies unless an error has a more specific one.
     pub const fn remedy(self) -> &'static str {
         match self {
-            ErrorCode::BadRequest => "Correct the request; the message names the fault.",
+            ErrorCode::BadRequest => "Correct the request as described in the error message.",
             ErrorCode::KeyTooLarge => "Use a shorter key, or raise limits.key_bytes_max on all nodes.",
             ErrorCode::ValueTooLarge => {
                 "Split the value, or raise limits.value_bytes_max and limits.request_bytes_max on all nodes."
             }
             ErrorCode::NotFound => "Check the key or the path.",
             ErrorCode::Unauthenticated => {
-                "Give a token, a user with a password, or a user's certificate: docs/users.md."
+                "Provide a token, a user name and password, or a client certificate. See docs/users.md."
             }
             ErrorCode::PermissionDenied => {
-                "maree-db-cli auth whoami shows your rights. An admin adds more: maree-db-cli user grant."
+                "Check your permissions with maree-db-cli auth whoami. An admin can add more with maree-db-cli user grant."
             }
-            ErrorCode::PreconditionFailed => "Read the key again and decide anew; nothing was written.",
+            ErrorCode::PreconditionFailed => "Nothing was written. Read the key again before you retry.",
             ErrorCode::RevisionCompacted => {
-                "Read at a later revision; storage.history_ms says how long older ones are kept."
+                "Read at a later revision. The storage.history_ms setting controls how long old revisions are retained."
             }
             ErrorCode::IdempotencyKeyReused => "Use a new idempotency key for a new request.",
-            ErrorCode::Overloaded => "Try again after a pause; nothing was done.",
+            ErrorCode::Overloaded => "The request was not executed. Retry after a short delay.",
             ErrorCode::QuotaExceeded => "Delete keys, or raise storage.quota_bytes.",
             ErrorCode::TxnSpansPartitions => {
-                "Give keys that change together one prefix that no border cuts, or send a transaction for each partition. maree-db-cli partition list shows the borders."
+                "Keep keys that change together under a prefix that lies within one partition, or send one transaction per partition. Run maree-db-cli partition list to see the boundaries."
             }
             ErrorCode::Forbidden => "Add the site to server.origins if its pages are meant to use this database.",
-            ErrorCode::Unsupported => "This version does not do that; README.md lists what is not there yet.",
+            ErrorCode::Unsupported => "This version does not support the request. See README.md for current limitations.",
             ErrorCode::NoQuorum => {
-                "Start the members that are down, then try again. maree-db-cli cluster status names them, or what else keeps a majority from answering."
+                "Start the members that are down, then retry. Run maree-db-cli cluster status to see which members are down or what else prevents a quorum."
             }
             ErrorCode::NotReady => {
-                "Wait until the node serves (maree-db-cli cluster status says what is awaited), or ask another node."
+                "Wait until the node is ready, or use another node. Run maree-db-cli cluster status to see what it is waiting for."
             }
             ErrorCode::OutcomeUnknown => {
-                "Send the same request again with the same idempotency key, or read the key to see what it holds."
+                "Retry the request with the same idempotency key, or read the key to check whether the write took effect."
             }
         }
     }
@@ -192,9 +194,9 @@ impl fmt::Display for ErrorCode {
     }
 }
 
-/// A text that is no code of this version.
+/// The error returned when parsing an error code that this version does not know.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("not an error code of this version")]
+#[error("unknown error code")]
 pub struct UnknownCode;
 
 impl FromStr for ErrorCode {
@@ -208,7 +210,7 @@ impl FromStr for ErrorCode {
 mod tests {
     use super::*;
 
-    /// The contract's table, written out a second time so that a mistake above is noticed.
+    /// An independent copy of the code mappings, which catches accidental changes to the public contract.
     const TABLE: [(&str, u16, i32); 17] = [
         ("BAD_REQUEST", 400, 3),
         ("KEY_TOO_LARGE", 400, 3),

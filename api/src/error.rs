@@ -1,8 +1,8 @@
-//! An error as clients get it, with its representation over REST and gRPC.
+//! Client-facing errors and their REST and gRPC representations.
 //!
-//! Over gRPC the code is in the status details as a `google.rpc.ErrorInfo` (reason = the code, domain = `mareedb`, metadata
-//! `remedy` and `retryable`), which the gRPC libraries of all languages can read. OVERLOADED has the seconds after which to retry
-//! in `retry-after`: a header over REST, metadata over gRPC.
+//! Over gRPC, the status details hold a `google.rpc.ErrorInfo`, which gRPC libraries in any language can read. Its
+//! reason is the error code, its domain is `mareedb`, and its metadata has `remedy` and `retryable`. An OVERLOADED
+//! error carries the retry delay in seconds in `retry-after`, which is a header over REST and metadata over gRPC.
 
 use crate::codes::ErrorCode;
 use crate::rest::ErrorBody;
@@ -10,38 +10,38 @@ use prost::Message;
 use std::collections::HashMap;
 use tonic::metadata::MetadataValue;
 
-/// An error of the public interface.
+/// An error returned by the public API.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{code}: {message}")]
 pub struct ApiError {
-    /// One of the codes of the contract.
+    /// The error code.
     pub code: ErrorCode,
-    /// What is wrong, where and why.
+    /// Description of the error and its cause.
     pub message: String,
-    /// What a person can do about it.
+    /// Suggested action to resolve the error.
     pub remedy: String,
-    /// Whether the same request may succeed when it is sent again.
+    /// Whether retrying the same request may succeed.
     pub retryable: bool,
 }
 
 impl ApiError {
-    /// An error with the code's own remedy.
+    /// Creates an error with the default remedy for `code`.
     pub fn new(code: ErrorCode, message: impl Into<String>) -> Self {
         ApiError { code, message: message.into(), remedy: code.remedy().to_owned(), retryable: code.retryable() }
     }
 
-    /// A BAD_REQUEST with the code's own remedy.
+    /// Creates a `BAD_REQUEST` error with the default remedy.
     pub fn bad_request(message: impl Into<String>) -> Self {
         ApiError::new(ErrorCode::BadRequest, message)
     }
 
-    /// Replaces the code's own remedy by a more specific one.
+    /// Replaces the default remedy with a more specific one.
     pub fn with_remedy(mut self, remedy: impl Into<String>) -> Self {
         self.remedy = remedy.into();
         self
     }
 
-    /// The JSON document of the REST API.
+    /// Converts the error to the JSON body of a REST response.
     pub fn to_body(&self) -> ErrorBody {
         ErrorBody {
             code: self.code.as_str().to_owned(),
@@ -51,7 +51,7 @@ impl ApiError {
         }
     }
 
-    /// The gRPC status.
+    /// Converts the error to a gRPC status.
     pub fn to_status(&self) -> tonic::Status {
         let info = ErrorInfo {
             reason: self.code.as_str().to_owned(),
@@ -70,7 +70,7 @@ impl ApiError {
         if let Some(seconds) = self.code.retry_after_s() {
             metadata.insert(RETRY_AFTER, seconds.into());
         }
-        // For gRPC libraries that do not decode the details.
+        // Plain metadata serves gRPC libraries that do not decode the details.
         let code = MetadataValue::from_static(self.code.as_str());
         metadata.insert(ERROR_CODE, code);
         let retryable = if self.retryable { "true" } else { "false" };
@@ -83,8 +83,8 @@ impl ApiError {
         )
     }
 
-    /// Reads what [`ApiError::to_status`] made. `None` when the status did not come from Maree-DB, or carries a code
-    /// that this version does not know.
+    /// Decodes a status created by [`ApiError::to_status`]. Returns `None` if the status did not come from Maree-DB or
+    /// carries a code that this version does not know.
     pub fn from_status(status: &tonic::Status) -> Option<Self> {
         let details = RpcStatus::decode(status.details()).ok()?;
         let info = details
@@ -109,13 +109,13 @@ impl From<ApiError> for tonic::Status {
     }
 }
 
-/// Metadata with the seconds after which to retry; HTTP's header of the same name.
+/// The gRPC metadata key and HTTP header for the retry delay in seconds.
 pub const RETRY_AFTER: &str = "retry-after";
-/// Metadata with the error code.
+/// The gRPC metadata key for the error code.
 pub const ERROR_CODE: &str = "mareedb-error-code";
-/// Metadata: `true` if the same request may succeed when it is sent again, else `false`.
+/// The gRPC metadata key that indicates whether a retry may succeed (`true` or `false`).
 pub const ERROR_RETRYABLE: &str = "mareedb-error-retryable";
-/// Domain in the `ErrorInfo` of every error of Maree-DB.
+/// The `ErrorInfo` domain of every Maree-DB error.
 pub const ERROR_DOMAIN: &str = "mareedb";
 const ERROR_INFO_URL: &str = "type.googleapis.com/google.rpc.ErrorInfo";
 

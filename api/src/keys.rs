@@ -1,20 +1,22 @@
-//! Ranges of keys, which are ordered by their bytes.
+//! Key ranges. Keys are ordered bytewise.
 
 use crate::v1::KeyRange;
 use bytes::Bytes;
 
 impl KeyRange {
-    /// All keys that begin with a prefix.
+    /// Returns the range of all keys that start with `prefix`.
     pub fn of_prefix(prefix: impl AsRef<[u8]>) -> KeyRange {
         KeyRange { prefix: Some(Bytes::copy_from_slice(prefix.as_ref())), ..KeyRange::default() }
     }
 
-    /// One key.
+    /// Returns the range that contains only `key`.
     pub fn of_key(key: impl AsRef<[u8]>) -> KeyRange {
         KeyRange { key: Some(Bytes::copy_from_slice(key.as_ref())), ..KeyRange::default() }
     }
 
-    /// Its start and end; an empty end is that of the key space. `None`: it is given in two ways.
+    /// Returns the inclusive start and exclusive end of the range. An empty end means the end of the key space.
+    ///
+    /// Returns `None` if more than one of `key`, `prefix` and `start`/`end` is set.
     pub fn bounds(&self) -> Option<(Bytes, Bytes)> {
         let has_bounds = !self.start.is_empty() || !self.end.is_empty();
         match (&self.key, &self.prefix, has_bounds) {
@@ -26,22 +28,22 @@ impl KeyRange {
     }
 }
 
-/// A lease's id is a revision. None is smaller than this one, of the year 2020.
+/// A lower bound on lease ids, which are revisions: the first revision of the year 2020.
 const FIRST_LEASE: u64 = 1_577_836_800_000 << 18;
 
-/// Returns LEASE if a key has the form `NAME/LEASE` of a lock's key.
+/// Returns the lease id if `key` is a lock key of the form `NAME/LEASE`.
 pub fn lease_in_name(key: &[u8]) -> Option<u64> {
     let digits = &key[key.iter().rposition(|byte| *byte == b'/')? + 1..];
     let lease: u64 = std::str::from_utf8(digits).ok()?.parse().ok()?;
     (lease >= FIRST_LEASE && lease.to_string().as_bytes() == digits).then_some(lease)
 }
 
-/// The smallest key that is larger than this one.
+/// Returns the smallest key that is greater than `key`.
 pub fn next_key(key: &[u8]) -> Bytes {
     [key, &[0]].concat().into()
 }
 
-/// The end of the range of all keys with this prefix; empty: the end of the key space.
+/// Returns the exclusive end of the range of keys with `prefix`. An empty result means the end of the key space.
 pub fn after_prefix(prefix: &[u8]) -> Bytes {
     let kept = prefix.iter().rposition(|byte| *byte != 0xff);
     kept.map_or_else(Bytes::new, |at| {
@@ -64,7 +66,7 @@ mod tests {
         assert_eq!(&after_prefix(b"")[..], b"");
     }
 
-    /// Strings of few different bytes, so that keys and prefixes often match.
+    /// Generates strings from a small alphabet, so that keys and prefixes often match.
     fn bytes() -> impl Strategy<Value = Vec<u8>> {
         let byte = prop::sample::select(vec![0u8, 1, 0x7f, 0xfe, 0xff]);
         prop::collection::vec(byte, 0..5)

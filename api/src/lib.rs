@@ -1,12 +1,12 @@
-//! The public contract of Maree-DB: the `mareedb.v1` protos, the documents of the REST API, and the error codes.
+//! The public contract of Maree-DB: the `mareedb.v1` protos, the JSON documents of the REST API, and the error codes.
 //!
-//! All names that clients see are defined here and nowhere else: gatewayd serves them, the command line client uses them. The
-//! messages of [`v1`] are the model; the JSON documents of [`rest`] are made from them, so that both interfaces agree.
+//! This crate defines every name that clients see, for both gatewayd and the command-line client. The JSON documents in
+//! [`rest`] are derived from the messages in [`v1`], so the two interfaces stay consistent.
 //!
-//! Invariants: names are added, never renamed or removed; decoders never panic on hostile input; a code has the same
-//! meaning over REST and gRPC.
+//! Names can be added but are never renamed or removed. Decoders never panic on untrusted input. An error code has the
+//! same meaning over REST and gRPC.
 //!
-//! Non-goals: no transport, no routing, no message between daemons.
+//! Transport, routing and messages between daemons are outside the scope of this crate.
 
 pub mod codes;
 pub mod error;
@@ -26,7 +26,7 @@ pub mod v1 {
     /// Encoded descriptors of the package, for gRPC reflection.
     pub const FILE_DESCRIPTOR_SET: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/mareedb_v1.bin"));
 
-    /// SEC-13: without the password.
+    /// SEC-13: The debug output omits the password.
     impl std::fmt::Debug for UserChange {
         fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
             out.debug_struct("UserChange").field("name", &self.name).finish_non_exhaustive()
@@ -36,27 +36,27 @@ pub mod v1 {
 
 pub use v1::FILE_DESCRIPTOR_SET;
 
-/// Port of gRPC and of the peers, unless the configuration says otherwise.
+/// Default port for gRPC clients and peers.
 pub const GRPC_PORT: u16 = 7001;
-/// Port of the REST API, unless the configuration says otherwise.
+/// Default port of the REST API.
 pub const REST_PORT: u16 = 8080;
-/// Timeout of a request that sets none.
+/// Default request timeout.
 pub const DEFAULT_TIMEOUT_MS: u64 = 5000;
 /// `schema_version` of the status documents.
 pub const SCHEMA_VERSION: u32 = 1;
-/// Header that carries a key's `mod_revision` in the answer to a REST read.
+/// Header that carries a key's `mod_revision` in the response to a REST read.
 pub const REVISION_HEADER: &str = "mareedb-revision";
-/// Header with the time before which a key does not end, in milliseconds since 1970.
+/// Header with the earliest time at which a key can expire, in Unix milliseconds.
 pub const EXPIRES_HEADER: &str = "mareedb-expires-unix-ms";
 /// Header with a key's lease.
 pub const LEASE_HEADER: &str = "mareedb-lease";
-/// Header with the age of an answer that may be stale, in milliseconds.
+/// Header with the age of a possibly stale response, in milliseconds.
 pub const AGE_HEADER: &str = "mareedb-age-ms";
-/// Header with the idempotency key of a REST write, which makes it safe to repeat.
+/// Header with the idempotency key of a REST write, which makes the write safe to retry.
 pub const IDEMPOTENCY_HEADER: &str = "idempotency-key";
 /// Header with the client's signature of a REST write in BFT mode.
 pub const SIGNATURE_HEADER: &str = "mareedb-signature";
-/// Longest idempotency key.
+/// Maximum length of an idempotency key.
 pub const IDEMPOTENCY_KEY_BYTES_MAX: usize = 255;
-/// As `first` of a step of a restore it asks for a check, which changes nothing.
+/// The value of `RestoreRequest::first` that requests a dry run, which changes nothing.
 pub const RESTORE_CHECK: u64 = u64::MAX;

@@ -1,19 +1,21 @@
-//! Times as people write them, and as revisions have them.
+//! Parses and formats timestamps, and extracts them from revisions.
 
 use chrono::{DateTime, SecondsFormat};
 
-/// Bits of a revision below its millisecond.
+/// Number of counter bits below the millisecond timestamp in a revision.
 const COUNTER_BITS: u32 = 18;
 
-/// A text that is no time.
+/// The error returned for an invalid timestamp.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("'{0}' is no time after 1970: write it with its zone, as 2026-12-18T10:00Z or 2026-12-18T11:00:30.5+01:00")]
+#[error("invalid time '{0}': use a time after 1970 with a time zone, such as 2026-12-18T10:00Z or 2026-12-18T11:00:30.5+01:00")]
 pub struct NoTime(String);
 
-/// Parses a time of RFC 3339, whose seconds may be left out, to milliseconds since 1970. A space before the zone is the plus that a URL has lost.
+/// Parses an RFC 3339 timestamp into Unix milliseconds.
+///
+/// Seconds are optional. A space before an unsigned offset is read as `+`, because URL decoding turns `+` into a space.
 ///
 /// # Errors
-/// It is none, or has no zone.
+/// Returns [`NoTime`] if the timestamp is malformed, has no time zone or is not after the Unix epoch.
 pub fn parse(text: &str) -> Result<u64, NoTime> {
     let parse = || {
         let (date, time) = text.trim().split_once(['T', 't', ' '])?;
@@ -25,13 +27,13 @@ pub fn parse(text: &str) -> Result<u64, NoTime> {
     parse().ok_or_else(|| NoTime(text.to_owned()))
 }
 
-/// Milliseconds since 1970 as RFC 3339, in UTC.
+/// Formats Unix milliseconds as an RFC 3339 timestamp in UTC.
 pub fn show(unix_ms: u64) -> String {
     let time = i64::try_from(unix_ms).ok().and_then(DateTime::from_timestamp_millis);
     time.map_or_else(|| format!("{unix_ms} ms"), |time| time.to_rfc3339_opts(SecondsFormat::Millis, true))
 }
 
-/// When a revision was given out, in milliseconds since 1970.
+/// Returns the time at which `revision` was assigned, in Unix milliseconds.
 pub fn of_revision(revision: u64) -> u64 {
     revision >> COUNTER_BITS
 }

@@ -1,5 +1,5 @@
-//! Values of text fields in status documents. Documents hold them as text, so that a client accepts a value that a later version
-//! adds.
+//! Enumerated values in status documents. The documents store them as strings, so that clients can accept values that
+//! later versions add.
 
 use std::fmt;
 use std::str::FromStr;
@@ -10,9 +10,9 @@ macro_rules! text_values {
         #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
         pub enum $name { $($(#[$vdoc])* $variant),+ }
         impl $name {
-            /// All values of this version.
+            /// All values known to this version.
             pub const ALL: &'static [$name] = &[$($name::$variant),+];
-            /// The value as documents have it.
+            /// Returns the value as it appears in status documents.
             pub const fn as_str(self) -> &'static str {
                 match self { $($name::$variant => $text),+ }
             }
@@ -38,122 +38,123 @@ macro_rules! text_values {
 
 /// A value that this version does not know.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("not a value of this version")]
+#[error("unknown value")]
 pub struct UnknownValue;
 
 text_values! {
-    /// The cluster's state.
+    /// The overall health of the cluster.
     Verdict {
         /// All members are online and up to date.
         Healthy = "healthy",
-        /// It serves, but something needs attention.
+        /// The cluster is available but needs attention.
         Degraded = "degraded",
         /// Writes and linearizable reads are not possible.
         NoQuorum = "no_quorum",
-        /// Bootstrap waits for members.
+        /// The cluster is waiting for its initial members.
         Forming = "forming",
     }
 }
 text_values! {
-    /// What there is to say of a licence.
+    /// The state of the licence.
     LicenceState {
-        /// There is none.
+        /// No licence is installed.
         Evaluation = "evaluation",
-        /// It holds.
+        /// The licence is valid.
         Valid = "valid",
-        /// Its last day is over.
+        /// The licence has expired.
         Expired = "expired",
-        /// There are more nodes than it names.
+        /// The cluster has more nodes than the licence covers.
         Exceeded = "exceeded",
-        /// This release cannot check it.
+        /// This release cannot verify the licence.
         Unknown = "unknown",
     }
 }
 text_values! {
     /// A member's role in the meta group.
     MemberRole {
-        /// Leads it.
+        /// The member leads the meta group.
         Leader = "leader",
-        /// Votes in it.
+        /// The member votes but does not lead.
         Follower = "follower",
-        /// Receives its log without a vote.
+        /// The member receives the log but does not vote.
         Learner = "learner",
-        /// Votes in BFT mode, where nobody leads.
+        /// The member votes in BFT mode, which has no leader.
         Validator = "validator",
     }
 }
 text_values! {
     /// A member's state.
     MemberStatus {
-        /// Up to date.
+        /// The member is up to date.
         Ok = "ok",
-        /// Not reachable.
+        /// The member is unreachable.
         Down = "down",
-        /// Reachable, and behind.
+        /// The member is reachable but behind.
         Lagging = "lagging",
-        /// Hands its leaderships over before maintenance.
+        /// The member is transferring leadership away before maintenance.
         Draining = "draining",
-        /// Receives its first copy of the data.
+        /// The member is receiving its initial copy of the data.
         Syncing = "syncing",
-        /// Reachable, and one of its copies is in quarantine.
+        /// The member is reachable, but one of its replicas is quarantined.
         Quarantined = "quarantined",
     }
 }
 text_values! {
     /// A daemon's state.
     DaemonState {
-        /// Runs, with heartbeats.
+        /// The daemon is running and sending heartbeats.
         Running = "running",
-        /// Ended, and is being started again.
+        /// The daemon has exited and is being restarted.
         Restarting = "restarting",
-        /// Without heartbeats for too long.
+        /// The daemon's heartbeat has timed out.
         Hung = "hung",
-        /// Given up.
+        /// The supervisor has stopped restarting the daemon.
         Failed = "failed",
     }
 }
 text_values! {
     /// A node's state.
     NodeState {
-        /// Recovers its data from disk.
+        /// The node is recovering its data from disk.
         Starting = "starting",
-        /// Waits for the members of its first cluster.
+        /// The node is waiting for the cluster's initial members.
         Forming = "forming",
-        /// Serves.
+        /// The node is serving requests.
         Serving = "serving",
-        /// Serves, while a daemon restarts.
+        /// The node is serving requests while a daemon restarts.
         Degraded = "degraded",
-        /// Does not take part; an operator must act.
+        /// The node is not participating in the cluster, and an operator must intervene.
         Refused = "refused",
-        /// Stops.
+        /// The node is shutting down.
         Stopping = "stopping",
-        /// Forwards requests, and answers none from its own copy until that is replaced.
+        /// The node forwards requests and serves none from its own replica until that replica is rebuilt.
         Quarantined = "quarantined",
     }
 }
 text_values! {
-    /// Whether credentials count.
+    /// The authentication mode.
     AuthMode {
-        /// Only for the power admin.
+        /// Credentials are checked only for the admin privilege.
         Off = "off",
-        /// They do, and who has none may do all but that.
+        /// Credentials are checked, and anonymous callers have every permission except admin.
         On = "on",
-        /// They do, and who has none has only the rights that are named.
+        /// Credentials are checked, and anonymous callers have only the permissions explicitly granted to them.
         Closed = "closed",
     }
 }
 text_values! {
-    /// A right that is not about keys.
+    /// A cluster privilege, which is a permission that is not tied to keys.
     Power {
-        /// Status, metrics and the console.
+        /// Allows reading the status, metrics and console.
         Monitor = "monitor",
-        /// Members, leadership, the licence and TamperLock's orders. It includes monitor.
+        /// Allows managing members, leadership, the licence and TamperLock. Includes `Monitor`.
         Operator = "operator",
-        /// TamperLock's receipts and proofs, by which short values can be guessed. Operators have it, and who may read all keys.
+        /// Allows reading TamperLock receipts and proofs, from which short values can be guessed. Operators and users
+        /// who can read all keys have it implicitly.
         Proofs = "proofs",
-        /// Backups, which have all keys, and restores.
+        /// Allows taking and restoring backups, which contain all keys.
         Backup = "backup",
-        /// Users and their rights. It includes operator.
+        /// Allows managing users and permissions. Includes `Operator`.
         Admin = "admin",
     }
 }
@@ -162,85 +163,85 @@ text_values! {
     TrustState {
         /// There is no chain yet.
         Off = "off",
-        /// No copy is known to differ.
+        /// No replica is known to have diverged.
         On = "on",
-        /// Copies differ, or one is in quarantine.
+        /// Replicas have diverged, or one is quarantined.
         Alarm = "alarm",
     }
 }
 text_values! {
-    /// How a copy's chain compares with the others.
+    /// The result of comparing a replica's chain with the other replicas.
     Agreement {
-        /// Equal, as far as both have come.
+        /// The chains match over their common length.
         Equal = "equal",
-        /// Equal, but it lacks entries that are some seconds old.
+        /// The chain matches but is missing entries that are several seconds old.
         Behind = "behind",
-        /// It differs from the majority, or there is none.
+        /// The chain differs from the majority, or there is no majority.
         Differs = "differs",
-        /// It is in quarantine.
+        /// The replica is quarantined.
         Quarantined = "quarantined",
-        /// It could not be compared lately.
+        /// The chain could not be compared recently.
         Unknown = "unknown",
     }
 }
 text_values! {
-    /// Where copies differ.
+    /// The kind of divergence between replicas.
     DifferenceKind {
-        /// In what a write did.
+        /// The effect of a write differs.
         Chain = "chain",
-        /// In their data at a seal.
+        /// The data at a seal differs.
         Seal = "seal",
     }
 }
 text_values! {
-    /// Why a copy is in quarantine.
+    /// The reason why a replica is quarantined.
     QuarantineCause {
-        /// Its files are not what it wrote.
+        /// The replica's files are corrupt.
         Damaged = "damaged",
-        /// A majority agrees on something else.
+        /// The replica differs from the majority.
         Outvoted = "outvoted",
-        /// An operator has asked for a rebuild.
+        /// An operator requested a rebuild.
         Ordered = "ordered",
     }
 }
 text_values! {
-    /// What a copy in quarantine does about it.
+    /// The repair state of a quarantined replica.
     Healing {
-        /// It gets a new copy.
+        /// The replica is being rebuilt from another one.
         Copying = "copying",
-        /// It waits, and goes on by itself.
+        /// The repair is waiting and will resume automatically.
         Waiting = "waiting",
-        /// It waits for an operator.
+        /// The repair requires an operator.
         NeedsOperator = "needs_operator",
     }
 }
 text_values! {
-    /// What a group is for.
+    /// The purpose of a replication group.
     GroupKind {
-        /// Members, ids, ranges, settings.
+        /// The group stores members, ids, key ranges and settings.
         Meta = "meta",
-        /// A range of keys.
+        /// The group stores a range of keys.
         Data = "data",
     }
 }
 text_values! {
     /// Whether a replica votes.
     ReplicaKind {
-        /// It does.
+        /// The replica votes.
         Voter = "voter",
-        /// It receives the log only.
+        /// The replica receives the log but does not vote.
         Learner = "learner",
     }
 }
 
 text_values! {
-    /// A change of the members.
+    /// The kind of a membership change.
     JobKind {
-        /// A node joins.
+        /// A node is joining.
         Add = "add",
-        /// A node leaves.
+        /// A node is leaving.
         Remove = "remove",
-        /// An upgrade is being finished.
+        /// An upgrade is being finalised.
         Finalize = "finalize",
     }
 }
@@ -264,15 +265,15 @@ mod tests {
 text_values! {
     /// A validator's state in BFT mode.
     ValidatorState {
-        /// Its votes come.
+        /// The validator's votes are arriving.
         Voting = "voting",
-        /// They do not.
+        /// The validator's votes are not arriving.
         Silent = "silent",
-        /// It says that it does not vote, and why.
+        /// The validator reports that it is not voting, and gives a reason.
         Abstains = "abstains",
-        /// It has lately sent what no honest node does.
+        /// The validator recently sent a message that no honest node sends.
         Faulty = "faulty",
-        /// It has signed two votes for one step.
+        /// The validator signed two conflicting votes for the same step.
         Lied = "lied",
     }
 }

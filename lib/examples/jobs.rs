@@ -1,13 +1,14 @@
-//! A job queue. Each job is done once, and that of a worker that dies comes back.
+//! A job queue. Each job is completed exactly once, and is requeued if its worker dies.
 //!
 //! ```text
 //! example-jobs add NAME TEXT
 //! example-jobs work NAME MILLISECONDS
 //! ```
 //!
-//! One transaction moves the oldest job from `ready/` to `running/`, under the worker's lease. When that ends, the job is put back.
+//! One transaction moves the oldest job from `ready/` to `running/` and attaches it to the worker's lease. If the lease
+//! expires, the job moves back.
 
-#![allow(clippy::print_stdout, reason = "it tells what it does")]
+#![allow(clippy::print_stdout, reason = "the example prints its results")]
 
 use mareedb_client::v1::{self, op, op_result};
 use mareedb_client::{Client, Error, ErrorCode, Lease, Txn, compare, prefix};
@@ -16,10 +17,10 @@ use std::time::Duration;
 const READY: &str = "jobs/ready/";
 const RUNNING: &str = "jobs/running/";
 const DONE: &str = "jobs/done/";
-/// The job of a dead worker comes back so long after its last sign of life.
+/// Time after a worker's last lease renewal at which its job is requeued.
 const TTL: Duration = Duration::from_secs(3);
 
-/// Adds a job, unless there is or was one of this name.
+/// Adds a job, unless a job with this name is already queued, running or done.
 async fn add(db: &Client, name: &str, text: &str) -> Result<(), Error> {
     let places = [READY, RUNNING, DONE].map(|place| compare::absent(format!("{place}{name}")));
     let is_new = places.into_iter().fold(db.txn(), Txn::when);
@@ -28,7 +29,7 @@ async fn add(db: &Client, name: &str, text: &str) -> Result<(), Error> {
     Ok(())
 }
 
-/// Takes the oldest job. Returns its name, and the revision at which it became this worker's.
+/// Claims the oldest job. Returns its name and the revision at which it was claimed.
 async fn take(db: &Client, lease: &Lease) -> Result<Option<(String, u64)>, Error> {
     let take = op::Take {
         prefix: READY.into(),
@@ -47,16 +48,16 @@ async fn take(db: &Client, lease: &Lease) -> Result<Option<(String, u64)>, Error
     })
 }
 
-/// Does jobs for as long as the lease lives.
+/// Processes jobs while the lease is alive.
 async fn work_under(db: &Client, lease: &Lease, worker: &str, time: Duration) -> Result<(), Error> {
     loop {
-        // Before the look, so that no job comes unseen in between.
+        // Start watching before checking the queue, so that a job added in between is not missed.
         let mut watch = db.watch(prefix(READY)).await?;
         while let Some((job, taken)) = take(db, lease).await? {
             println!("took {job}");
-            // The work.
+            // Simulate the work.
             tokio::time::sleep(time).await;
-            // A worker that has lost the job meanwhile does not finish it.
+            // Complete the job only if this worker still owns it.
             let running = format!("{RUNNING}{job}");
             let finish = db.txn().when(compare::modified(&running, taken)).delete(&running);
             if finish.put(format!("{DONE}{job}"), worker).await?.succeeded {
@@ -73,7 +74,7 @@ async fn work(db: &Client, worker: &str, time: Duration) -> Result<(), Error> {
         tokio::select! {
             () = lease.lost() => {}
             Err(error) = work_under(db, &lease, worker, time) => {
-                // A job that it may have taken comes back with the lease's end.
+                // Any job that this worker claimed is requeued when the lease expires.
                 if !error.is_temporary() && !matches!(error.code(), Some(ErrorCode::NotFound | ErrorCode::RevisionCompacted)) {
                     return Err(error);
                 }

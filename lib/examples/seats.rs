@@ -1,4 +1,4 @@
-//! Seat bookings. A customer holds some seats, all or none, and pays before the hold ends. No seat is sold twice.
+//! Seat bookings. A customer holds a set of seats atomically and pays before the hold expires. No seat is sold twice.
 //!
 //! ```text
 //! example-seats hold CUSTOMER SECONDS SEAT...
@@ -6,7 +6,7 @@
 //! example-seats count
 //! ```
 
-#![allow(clippy::print_stdout, reason = "it tells what it does")]
+#![allow(clippy::print_stdout, reason = "the example prints its results")]
 
 use mareedb_client::v1::op;
 use mareedb_client::{Client, Error, compare, prefix};
@@ -14,7 +14,7 @@ use std::time::Duration;
 
 const SEATS: &str = "seats/";
 
-/// Holds seats that are free, or holds them for longer if they are this customer's already.
+/// Holds seats that are free, or extends the hold if this customer already has them.
 async fn hold(db: &Client, customer: &str, ttl_ms: u64, seats: &[&str]) -> Result<bool, Error> {
     let (mut txn, held) = (db.txn(), format!("held by {customer}"));
     for key in seats.iter().map(|seat| format!("{SEATS}{seat}")) {
@@ -29,7 +29,7 @@ async fn hold(db: &Client, customer: &str, ttl_ms: u64, seats: &[&str]) -> Resul
     Ok(txn.await?.succeeded)
 }
 
-/// Sells seats that the customer still holds. A put without a TTL makes the key stay.
+/// Sells seats that the customer still holds. A put without a TTL makes the key permanent.
 async fn pay(db: &Client, customer: &str, seats: &[&str]) -> Result<bool, Error> {
     let mut txn = db.txn();
     for key in seats.iter().map(|seat| format!("{SEATS}{seat}")) {

@@ -1,12 +1,12 @@
-//! Settings for many services. Each keeps its own and the common ones in memory, and never sees half of a change.
+//! Settings for many services. Each service caches its own and the common settings, and never sees a partial update.
 //!
 //! ```text
-//! example-settings set KEY=VALUE...      all at once; a key is common/NAME or SERVICE/NAME
-//! example-settings follow SERVICE        prints the service's settings after each change
-//! example-settings at TIME               what all settings were then, up to 30 days back
+//! example-settings set KEY=VALUE...      set keys atomically; a key is common/NAME or SERVICE/NAME
+//! example-settings follow SERVICE        print the service's settings after each change
+//! example-settings at TIME               print all settings as of TIME, up to 30 days ago
 //! ```
 
-#![allow(clippy::print_stdout, reason = "it tells what it does")]
+#![allow(clippy::print_stdout, reason = "the example prints its results")]
 
 use mareedb_client::{Client, Connection, Error, ErrorCode, Repeat, prefix, time, v1};
 use std::collections::BTreeMap;
@@ -41,7 +41,7 @@ async fn set(db: &Client, pairs: &[&str]) -> Result<u64, Error> {
     Ok(txn.await?.revision)
 }
 
-/// Reads the settings, and follows their changes until the watch cannot go on.
+/// Reads the settings and follows their changes until the watch fails.
 async fn follow(db: &Client, service: &str) -> Result<(), Error> {
     let prefixes = ["common", service].map(|name| format!("{SETTINGS}{name}/"));
     let ranges = prefixes.iter().map(prefix).collect();

@@ -5,16 +5,16 @@ use super::text::{Encoding, TextError};
 use crate::v1::{self, Reason};
 use serde::{Deserialize, Serialize};
 
-/// Status of the cluster as the node that answers sees it.
+/// The responding node's view of the cluster.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct ClusterStatus {
-    /// 1; raised when a field changes its meaning.
+    /// Schema version, currently 1. It increases when the meaning of a field changes.
     pub schema_version: u32,
-    /// 32 hexadecimal digits; null until the cluster is formed.
+    /// Cluster id as 32 hexadecimal digits; null until the cluster is formed.
     pub cluster_id: Option<String>,
     /// One of [`crate::values::Verdict`].
     pub verdict: String,
-    /// Reasons why it is not healthy.
+    /// Reasons why the cluster is not healthy.
     pub reasons: Vec<Reason>,
     /// Name of the meta group's leader; null when none is known.
     pub leader: Option<String>,
@@ -26,22 +26,22 @@ pub struct ClusterStatus {
     pub members_online: u32,
     /// Number of members that must agree on a write.
     pub quorum: u32,
-    /// How many more members may fail before the quorum is lost.
+    /// Number of additional members that can fail without loss of quorum.
     pub failures_tolerated: u32,
-    /// Largest lag of a member, also of one that is down; null while no leader reports it.
+    /// Largest replication lag of any member, including those that are down; null while no leader reports it.
     pub replication_lag_ms_max: Option<u64>,
     /// Whether Byzantine fault tolerance is active.
     pub bft_mode: bool,
-    /// Members, in order of their id.
+    /// Members, sorted by id.
     pub members: Vec<Member>,
-    /// Replication groups, in order of their id.
+    /// Replication groups, sorted by id.
     pub groups: Vec<Group>,
-    /// Name of the node that answers.
+    /// Name of the responding node.
     pub observed_by: String,
-    /// What an operator may want to do, also for a healthy cluster.
+    /// Recommendations for the operator. A healthy cluster can have them too.
     #[serde(default)]
     pub notices: Vec<Reason>,
-    /// The licence; absent for a node alone, and while the cluster forms.
+    /// The licence; absent for a standalone node and while the cluster is forming.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub licence: Option<Licence>,
     /// The validators; absent in Raft mode, and while the cluster forms.
@@ -49,70 +49,70 @@ pub struct ClusterStatus {
     pub bft: Option<v1::BftStatus>,
 }
 
-/// A licence as it is shown. Nothing else depends on it.
+/// Licence details. They are only displayed and do not affect behaviour.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Licence {
     /// One of [`crate::values::LicenceState`].
     pub state: String,
-    /// The same for people, in one line.
+    /// Human-readable state, in one line.
     pub summary: String,
-    /// Its number at the vendor.
+    /// Licence number assigned by the vendor.
     pub id: String,
-    /// Whose it is.
+    /// The licence holder.
     pub holder: String,
-    /// For how many nodes; null: for any number.
+    /// Number of licensed nodes; null if unlimited.
     pub nodes: Option<u32>,
-    /// What it is for.
+    /// The licensed features.
     pub features: Vec<String>,
-    /// The day on which it was issued, as in `2026-12-31`.
+    /// Date of issue, such as `2026-12-31`.
     pub issued: String,
-    /// Its last day; null: it never ends.
+    /// Last day of validity; null if the licence never expires.
     pub expires: Option<String>,
 }
 
 /// A member of the cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Member {
-    /// Its `cluster.node_id`, or host name.
+    /// Node name, which is `cluster.node_id` or the host name.
     pub name: String,
     /// Internal id, never reused.
     pub id: Decimal,
-    /// `ip:port` of gRPC and of the peers.
+    /// Address (`ip:port`) for gRPC clients and peers.
     pub addr: String,
-    /// `ip:port` of the REST API.
+    /// Address (`ip:port`) of the REST API.
     pub rest_addr: String,
     /// One of [`crate::values::MemberRole`].
     pub role: String,
     /// One of [`crate::values::MemberStatus`].
     pub status: String,
-    /// Age of the oldest entry that it has not matched; null when unknown.
+    /// Age of the oldest entry that the member has not replicated; null if unknown.
     pub lag_ms: Option<u64>,
-    /// Time since its last message to the node that answers; null: never.
+    /// Time since the responding node last received a message from the member; null if it never has.
     pub last_contact_ms: Option<u64>,
-    /// Version of its executable; empty when unknown.
+    /// Version of the member's executable; empty if unknown.
     pub version: String,
 }
 
 /// A replication group.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Group {
-    /// Number; 0 is the meta group.
+    /// Group id; 0 is the meta group.
     pub id: Decimal,
     /// One of [`crate::values::GroupKind`].
     pub kind: String,
-    /// First key of its range, in the document's encoding.
+    /// Inclusive start of the key range, in the document's encoding.
     pub start: String,
-    /// First key beyond its range; empty: to the end of the key space.
+    /// Exclusive end of the key range; empty means the end of the key space.
     pub end: String,
-    /// Version of its key range.
+    /// Version of the key range.
     pub epoch: u64,
     /// Name of the leader's node; null when none is known.
     pub leader: Option<String>,
-    /// Latest term that the answering node knows of.
+    /// Latest term known to the responding node.
     pub term: Decimal,
-    /// Last committed entry that the answering node knows of; null when it has no replica.
+    /// Commit index known to the responding node; null if that node has no replica of the group.
     pub commit_index: Option<Decimal>,
-    /// One replica on each member that has the group.
+    /// The group's replicas, one per member that hosts it.
     pub replicas: Vec<Replica>,
 }
 
@@ -121,7 +121,7 @@ pub struct Group {
 pub struct Replica {
     /// Replica id, never reused.
     pub id: Decimal,
-    /// Name of its node.
+    /// Name of the node that hosts the replica.
     pub node: String,
     /// One of [`crate::values::ReplicaKind`].
     pub kind: String,
@@ -211,22 +211,22 @@ impl Group {
 /// Elections, newest first, at most 1,000.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Elections {
-    /// One for each new leader.
+    /// One entry per newly elected leader.
     pub items: Vec<Election>,
 }
 
-/// A leader was elected.
+/// A leader election.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Election {
-    /// Time of the election, in milliseconds since 1970.
+    /// Time of the election, in Unix milliseconds.
     pub at_unix_ms: u64,
-    /// Number of the group.
+    /// Group id.
     pub group: Decimal,
     /// The new leader's term.
     pub term: Decimal,
     /// Name of the leader's node.
     pub leader: String,
-    /// Why there was an election, for people.
+    /// Human-readable cause of the election.
     pub reason: String,
 }
 
@@ -248,29 +248,30 @@ impl From<&v1::ElectionsResponse> for Elections {
     }
 }
 
-/// Changes of the members that are under way: the answer of `GET /v1/cluster/jobs`, and of requests that begin one.
+/// The membership changes in progress, as returned by `GET /v1/cluster/jobs` and by requests that start one.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Jobs {
-    /// In the order of the nodes' ids. One that is not there any more is done: the status has the members.
+    /// Jobs, sorted by node id. A job that is no longer listed has finished; the cluster status shows the resulting
+    /// members.
     pub jobs: Vec<Job>,
 }
 
-/// A change of the members.
+/// A membership change.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Job {
     /// One of [`crate::values::JobKind`].
     pub kind: String,
-    /// Internal id of the node, never reused; 0: it concerns all.
+    /// Internal id of the node, never reused; 0 if the job affects all nodes.
     pub node_id: Decimal,
     /// Name of the node.
     pub node: String,
-    /// `ip:port` of gRPC and of the peers.
+    /// Address (`ip:port`) for gRPC clients and peers.
     pub addr: String,
-    /// What it waits for; empty: it goes on.
+    /// The condition that the job is waiting for; empty while it is making progress.
     pub waits_for: String,
-    /// Bytes of data that the node has got.
+    /// Bytes of data that the node has received.
     pub done_bytes: u64,
-    /// Bytes of data that it needs, about.
+    /// Estimated bytes of data that the node needs in total.
     pub total_bytes: u64,
 }
 
@@ -292,7 +293,7 @@ impl From<&v1::JobsResponse> for Jobs {
 /// Response of `POST /v1/cluster/transfer-leadership`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TransferAnswer {
-    /// Name of the node that leads now.
+    /// Name of the new leader.
     pub leader: String,
 }
 

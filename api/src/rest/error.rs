@@ -5,13 +5,13 @@ use serde::{Deserialize, Serialize};
 /// Body of every response with a status of 400 and above.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ErrorBody {
-    /// One of [`crate::ErrorCode`], as text; a later version may send another.
+    /// A [`crate::ErrorCode`] as text. Later versions may add codes.
     pub code: String,
-    /// What is wrong, where and why.
+    /// Description of the error and its cause.
     pub message: String,
-    /// What a person can do about it.
+    /// Suggested action to resolve the error.
     pub remedy: String,
-    /// Whether the same request may succeed when it is sent again.
+    /// Whether retrying the same request may succeed.
     pub retryable: bool,
 }
 

@@ -1,4 +1,4 @@
-//! Fields of generated messages that have another form in JSON; `build.rs` names these modules in `#[serde(with)]`.
+//! Custom JSON encodings for fields of generated messages. `build.rs` refers to these modules in `#[serde(with)]`.
 
 use super::{Decimal, Encoding};
 use bytes::Bytes;

@@ -1,45 +1,45 @@
-//! Documents of reads and writes of keys.
+//! JSON documents for reading and writing keys.
 
 use super::number::{Decimal, lenient_u64};
 use super::text::{Encoding, TextError};
 use crate::v1;
 use serde::{Deserialize, Serialize};
 
-/// A key with its value and history.
+/// A key with its value and metadata.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Item {
     /// The key, in the document's encoding.
     pub key: String,
-    /// The value, in the document's encoding; empty when only keys were asked for.
+    /// The value, in the document's encoding; empty if only keys were requested.
     pub value: String,
     /// Revision that created the key.
     pub create_revision: Decimal,
-    /// Revision that last wrote it.
+    /// Revision that last modified the key.
     pub mod_revision: Decimal,
-    /// Number of writes since its creation, from 1.
+    /// Number of writes since the key was created, starting at 1.
     #[serde(deserialize_with = "lenient_u64")]
     pub version: u64,
-    /// The key does not end before this time; left out without a TTL or a lease that lives.
+    /// Earliest time at which the key can expire; omitted if it has neither a TTL nor a live lease.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub expires_unix_ms: Option<u64>,
-    /// Its lease; left out without one.
+    /// The lease that the key is attached to, if any.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub lease: Option<Decimal>,
-    /// What is written when it ends.
+    /// The put to execute when the key expires.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub on_expiry: Option<OnExpiry>,
-    /// The user who last wrote it; left out if none is known.
+    /// The user who last wrote the key; omitted if unknown.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub by: String,
 }
 
-/// A put that is made when a key ends.
+/// A put that is executed when a key expires.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct OnExpiry {
-    /// The key that is written.
+    /// The key to write.
     pub key: String,
-    /// Left out: the value of the key that ends.
+    /// The value to write; defaults to the value of the expiring key.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub value: Option<String>,
 }
@@ -56,18 +56,18 @@ impl OnExpiry {
     }
 }
 
-/// The order of a range.
+/// The sort order of a range.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Order {
-    /// By key.
+    /// By key, ascending.
     #[default]
     Key,
-    /// By key, the last one first.
+    /// By key, descending.
     KeyDescending,
-    /// By the last write, the newest first.
+    /// By last modification, newest first.
     Newest,
-    /// By creation, the oldest first.
+    /// By creation, oldest first.
     Oldest,
 }
 
@@ -88,7 +88,7 @@ impl std::str::FromStr for Order {
 
     fn from_str(text: &str) -> Result<Order, String> {
         let order = serde_json::from_value(text.replace('-', "_").into());
-        order.map_err(|_| format!("'{text}' is no order: key, key_descending, newest or oldest"))
+        order.map_err(|_| format!("invalid order '{text}': use key, key_descending, newest or oldest"))
     }
 }
 
@@ -123,12 +123,12 @@ impl Item {
         })
     }
 
-    /// [`Item::from_proto`] of an item that may be absent.
+    /// Applies [`Item::from_proto`] to an optional item.
     pub(super) fn of(item: Option<&v1::Item>, encoding: Encoding) -> Result<Option<Self>, TextError> {
         item.map(|item| Item::from_proto(item, encoding)).transpose()
     }
 
-    /// [`Item::from_proto`] of several.
+    /// Applies [`Item::from_proto`] to each item.
     pub(super) fn all(items: &[v1::Item], encoding: Encoding) -> Result<Vec<Self>, TextError> {
         items.iter().map(|item| Item::from_proto(item, encoding)).collect()
     }
@@ -146,9 +146,9 @@ pub struct PutAnswer {
 /// Response of `DELETE /v1/kv/{key}`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DeleteAnswer {
-    /// Whether the key was there.
+    /// Whether the key existed.
     pub deleted: bool,
-    /// Revision of the deletion; left out when the key was absent.
+    /// Revision of the deletion; omitted if the key did not exist.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub revision: Option<Decimal>,
 }
@@ -162,7 +162,7 @@ impl From<&v1::DeleteResponse> for DeleteAnswer {
 /// Response of `DELETE /v1/kv`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DeleteRangeAnswer {
-    /// How many keys were deleted.
+    /// Number of keys deleted.
     pub deleted: u64,
     /// Revision of the last deletions.
     pub revision: Decimal,
@@ -177,7 +177,7 @@ impl From<v1::DeleteRangeResponse> for DeleteRangeAnswer {
 /// Response of `GET /v1/kv?count=true`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CountAnswer {
-    /// How many keys the range has.
+    /// Number of keys in the range.
     pub count: u64,
     /// The revision that was read.
     pub revision: Decimal,
@@ -194,18 +194,18 @@ impl From<v1::CountResponse> for CountAnswer {
 pub struct Retention {
     /// The oldest revision at which all keys can be read.
     pub oldest_revision: Decimal,
-    /// The prefixes whose history is kept longer.
+    /// The prefixes with extended history retention.
     pub prefixes: Vec<RetainedPrefix>,
 }
 
-/// A prefix whose history is kept longer.
+/// A prefix with extended history retention.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RetainedPrefix {
     /// The prefix, in the document's encoding.
     pub prefix: String,
-    /// For how long.
+    /// The retention period.
     pub history_ms: u64,
-    /// The oldest revision at which it can be read.
+    /// The oldest revision at which the prefix can be read.
     pub oldest_revision: Decimal,
 }
 

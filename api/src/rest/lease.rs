@@ -1,23 +1,23 @@
-//! Documents of leases and locks.
+//! JSON documents for leases and locks.
 
 use super::{Decimal, Encoding, Item, TextError};
 use crate::v1;
 use serde::{Deserialize, Serialize};
 
-/// A lease that lives.
+/// A live lease.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Lease {
-    /// Its id.
+    /// Lease id.
     pub lease: Decimal,
-    /// What each renewal gives it.
+    /// Time to live that each renewal restores.
     pub ttl_ms: u64,
-    /// It does not end before this time; left out of the answers to a grant and a renewal.
+    /// Earliest time at which the lease can expire; omitted from grant and renewal responses.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub expires_unix_ms: Option<u64>,
-    /// Its first keys, in the answer to a look.
+    /// The first keys attached to the lease; set only when a single lease is read.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub keys: Vec<String>,
-    /// Whether it has more.
+    /// Whether the lease has more keys than are listed.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub more: bool,
 }
@@ -38,14 +38,14 @@ impl Lease {
 /// Response of `GET /v1/leases`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Leases {
-    /// In the order of their ids; empty when there are no more.
+    /// Leases, sorted by id. An empty page marks the end of the list.
     pub leases: Vec<Lease>,
 }
 
 /// Response of `DELETE /v1/leases/{id}`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RevokeAnswer {
-    /// The revision at which its keys were deleted.
+    /// The revision at which the lease's keys were deleted.
     pub revision: Decimal,
 }
 
@@ -54,7 +54,7 @@ pub struct RevokeAnswer {
 pub struct LockAnswer {
     /// The lock's key, in the document's encoding.
     pub key: String,
-    /// Its lease.
+    /// The lease that holds the lock.
     pub lease: Decimal,
     /// The fencing token.
     pub token: Decimal,
@@ -65,7 +65,7 @@ pub struct LockAnswer {
 pub struct Holders {
     /// The key that holds the lock; null when it is free.
     pub holder: Option<Item>,
-    /// The keys that wait for it, the next one first.
+    /// The keys of the waiters, in queue order.
     pub waiting: Vec<Item>,
     /// The revision that was read.
     pub revision: Decimal,

@@ -1,10 +1,10 @@
-//! The JSON documents of the REST API.
+//! The JSON documents of the REST API, which are derived from the messages in [`crate::v1`].
 //!
-//! Byte strings are text in the [`Encoding`] of the request; revisions, terms, indexes and ids are [`Decimal`] strings;
-//! times (`*_ms`), sizes (`*_bytes`) and counts are numbers. Documents are made from the messages of [`crate::v1`].
+//! Byte strings are text in the [`Encoding`] of the request. Revisions, terms, indexes and ids are [`Decimal`] strings.
+//! Times (`*_ms`), sizes (`*_bytes`) and counts are numbers.
 //!
-//! Documents that clients send must have no unknown fields, so that a misspelt `failure` is not silently an empty one; documents
-//! that clients receive may gain fields.
+//! Requests must not contain unknown fields, so that a misspelt `failure` is not silently treated as an empty list.
+//! Responses may gain fields in later versions.
 
 mod cluster;
 mod error;

@@ -4,18 +4,18 @@ use super::number::Decimal;
 use crate::v1;
 use serde::{Deserialize, Serialize};
 
-/// Status of the node that answers.
+/// Status of the responding node.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct NodeStatus {
-    /// 1; raised when a field changes its meaning.
+    /// Schema version, currently 1. It increases when the meaning of a field changes.
     pub schema_version: u32,
-    /// Its `cluster.node_id`, or host name.
+    /// Node name, which is `cluster.node_id` or the host name.
     pub name: String,
     /// Internal id; null until the cluster is formed.
     pub id: Option<Decimal>,
     /// UUID of the data directory, 32 hexadecimal digits.
     pub incarnation: String,
-    /// 32 hexadecimal digits; null until the cluster is formed.
+    /// Cluster id as 32 hexadecimal digits; null until the cluster is formed.
     pub cluster_id: Option<String>,
     /// Version of the executable.
     pub version: String,
@@ -25,13 +25,13 @@ pub struct NodeStatus {
     pub uptime_ms: u64,
     /// The three daemons.
     pub daemons: Vec<Daemon>,
-    /// The shared-memory rings between them.
+    /// The shared-memory rings between the daemons.
     pub links: Vec<Link>,
     /// The node's replicas.
     pub groups: Vec<LocalReplica>,
     /// The node's disk.
     pub disk: Disk,
-    /// What protects it; null of a release that has nothing.
+    /// The node's security status; null for releases without security features.
     #[serde(default)]
     pub security: Option<v1::Security>,
 }
@@ -43,41 +43,41 @@ pub struct Daemon {
     pub name: String,
     /// One of [`crate::values::DaemonState`].
     pub state: String,
-    /// Process id; 0 while it does not run.
+    /// Process id; 0 while the daemon is not running.
     pub pid: u32,
-    /// Number of its starts under this supervisor.
+    /// Number of times that this supervisor has started the daemon.
     pub epoch: u64,
-    /// Time since its last start.
+    /// Time since the daemon last started.
     pub uptime_ms: u64,
-    /// Number of its restarts under this supervisor.
+    /// Number of times that this supervisor has restarted the daemon.
     pub restarts: u64,
     /// Resident memory.
     pub rss_bytes: u64,
-    /// Time since its last heartbeat.
+    /// Time since the daemon's last heartbeat.
     pub heartbeat_age_ms: u64,
-    /// Its last exit; null when there was none.
+    /// The daemon's last exit; null if it has never exited.
     pub last_exit: Option<LastExit>,
 }
 
-/// How a daemon ended.
+/// Details of a daemon's exit.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LastExit {
-    /// Time of the exit, in milliseconds since 1970.
+    /// Time of the exit, in Unix milliseconds.
     pub at_unix_ms: u64,
-    /// Signal that ended it; null when it exited by itself.
+    /// Signal that terminated the daemon; null if it exited on its own.
     pub signal: Option<i32>,
-    /// Its exit code; null when a signal ended it.
+    /// Exit code; null if a signal terminated the daemon.
     pub code: Option<i32>,
-    /// Signal or exit code, what the supervisor did, and the exit reason that it left.
+    /// Description of the signal or exit code, the supervisor's action, and the exit reason that the daemon recorded.
     pub reason: String,
 }
 
 /// One direction of a link between two daemons.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Link {
-    /// Daemon that writes.
+    /// The sending daemon.
     pub from: String,
-    /// Daemon that reads.
+    /// The receiving daemon.
     pub to: String,
     /// Size of the ring.
     pub capacity_bytes: u64,
@@ -88,7 +88,7 @@ pub struct Link {
 /// The node's replica of a group.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LocalReplica {
-    /// Number of the group.
+    /// Group id.
     pub id: Decimal,
     /// `leader`, `follower`, `candidate` or `learner`.
     pub role: String,
@@ -100,28 +100,29 @@ pub struct LocalReplica {
     pub commit_index: Option<Decimal>,
     /// Last applied entry; null when there is none.
     pub applied_index: Option<Decimal>,
-    /// Hash over the replica's state, the same on all replicas at the same applied index; empty when not known, and beyond a node's first 32 groups.
+    /// Hash of the replica's state, identical on all replicas at the same applied index. Empty if unknown, and for
+    /// groups beyond the node's first 32.
     pub digest: String,
 }
 
 /// The node's disk.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Disk {
-    /// Bytes of the state machines on the disk, without the log.
+    /// Size of the state machines on disk, excluding the log.
     pub data_bytes: u64,
-    /// Bytes free on its file system.
+    /// Free space on the file system.
     pub free_bytes: u64,
-    /// Median time of a flush.
+    /// Median flush latency.
     pub fsync_us_p50: u64,
-    /// 99th percentile of a flush's time.
+    /// 99th percentile flush latency.
     pub fsync_us_p99: u64,
-    /// How the log is written: `io_uring` or `threads`.
+    /// I/O backend of the log: `io_uring` or `threads`.
     #[serde(default)]
     pub io: String,
-    /// Why io_uring is not used though the configuration allows it; null when it is, or was not asked for.
+    /// Reason why io_uring is not used although the configuration allows it; null if it is in use or was not requested.
     #[serde(default)]
     pub io_reason: Option<String>,
-    /// Whether it is a device of dm-crypt. Other encryption is not seen.
+    /// Whether the disk is a dm-crypt device. Other forms of encryption are not detected.
     #[serde(default)]
     pub encrypted: bool,
 }

@@ -1,4 +1,4 @@
-//! Integers in JSON. Many readers lose digits beyond 2^53, so that large ones are decimal strings.
+//! Integers in JSON. Large integers are decimal strings, because many parsers lose precision above 2^53.
 
 use serde::de::{self, Deserialize, Deserializer, Visitor};
 use serde::{Serialize, Serializer};
@@ -38,7 +38,7 @@ pub fn lenient_u64<'de, D: Deserializer<'de>>(deserializer: D) -> Result<u64, D:
     }
 }
 
-/// Parses digits only: no sign, no space, no empty text.
+/// Parses a non-empty string of digits, without a sign or whitespace.
 pub(super) fn parse_decimal(text: &str) -> Option<u64> {
     if text.is_empty() || !text.bytes().all(|b| b.is_ascii_digit()) {
         return None;

@@ -5,27 +5,27 @@ use std::fmt::Write;
 
 /// An invalid percent-encoding in a path.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("broken percent-encoding at byte {at} of the key: '%' needs two hexadecimal digits")]
+#[error("invalid percent-encoding at byte {at} of the key: '%' must be followed by two hexadecimal digits")]
 pub struct PathError {
     /// Offset of the `%`.
     pub at: usize,
 }
 
-/// Percent-encodes a key: everything but unreserved characters (RFC 3986) becomes `%XX`, slashes too.
+/// Percent-encodes every byte of `key`, including slashes, except the unreserved characters of RFC 3986.
 pub fn encode_key(key: &[u8]) -> String {
     let mut out = String::with_capacity(key.len());
     for &byte in key {
         if byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'.' | b'_' | b'~') {
             out.push(char::from(byte));
         } else {
-            write!(out, "%{byte:02X}").expect("writing to a string");
+            write!(out, "%{byte:02X}").expect("writing to a String cannot fail");
         }
     }
     out
 }
 
-/// Decodes a key from the raw path after `/v1/kv/`. Everything that is no escape stands for itself: `+` is a plus, an unencoded
-/// slash a slash.
+/// Decodes a key from the raw path after `/v1/kv/`. Everything except percent escapes is literal, including `+` and
+/// `/`.
 pub fn decode_key(raw: &str) -> Result<Bytes, PathError> {
     let raw = raw.as_bytes();
     let mut out = Vec::with_capacity(raw.len());

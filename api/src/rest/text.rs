@@ -6,13 +6,13 @@ use base64::engine::{DecodePaddingMode, GeneralPurpose, GeneralPurposeConfig};
 use bytes::Bytes;
 use std::str::FromStr;
 
-/// How a document writes byte strings.
+/// The encoding of byte strings in a JSON document.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Encoding {
-    /// Base64 (RFC 4648, standard alphabet); padding is written, and not required.
+    /// Base64 (RFC 4648, standard alphabet). Padding is written on output and optional on input.
     #[default]
     Base64,
-    /// Plain text; an error where the bytes are not UTF-8.
+    /// Plain text. Encoding fails if the bytes are not valid UTF-8.
     Utf8,
 }
 
@@ -23,10 +23,10 @@ pub enum TextError {
     #[error("the text is not base64; for plain text add ?encoding=utf8")]
     NotBase64,
     /// The bytes are not UTF-8.
-    #[error("the bytes are not UTF-8; leave ?encoding=utf8 out to get base64")]
+    #[error("the bytes are not UTF-8; omit ?encoding=utf8 to get base64")]
     NotUtf8,
-    /// There is no encoding of this name.
-    #[error("no encoding of this version: base64 or utf8")]
+    /// The encoding name is not recognised.
+    #[error("unknown encoding: use base64 or utf8")]
     UnknownEncoding,
 }
 

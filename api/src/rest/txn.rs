@@ -6,17 +6,17 @@ use super::text::{Encoding, TextError};
 use crate::v1;
 use serde::{Deserialize, Serialize};
 
-/// A transaction. Lists that are left out are empty.
+/// A transaction. Omitted lists are empty.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct TxnBody {
-    /// All must hold for `success` to be carried out.
+    /// Comparisons that must all hold for `success` to be executed.
     #[serde(default)]
     pub compare: Vec<Compare>,
-    /// Carried out when all comparisons hold.
+    /// Operations to execute if all comparisons hold.
     #[serde(default)]
     pub success: Vec<Op>,
-    /// Carried out when one does not.
+    /// Operations to execute if any comparison fails.
     #[serde(default)]
     pub failure: Vec<Op>,
 }
@@ -27,9 +27,9 @@ pub struct TxnBody {
 pub struct Compare {
     /// The key whose state is compared.
     pub key: String,
-    /// What is compared.
+    /// The attribute to compare.
     pub target: CompareTarget,
-    /// The operator between state and constant.
+    /// The comparison operator.
     pub op: CompareOp,
     /// The constant: a byte string when `target` is `value`, else a decimal string or a number.
     pub value: Scalar,
@@ -38,21 +38,21 @@ pub struct Compare {
     pub or_absent: bool,
 }
 
-/// What is compared.
+/// The attribute of a key that a comparison tests.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum CompareTarget {
-    /// The value, bytewise.
+    /// The value, compared bytewise.
     Value,
     /// Number of writes since the key was created.
     Version,
-    /// Revision of its creation.
+    /// Revision that created the key.
     CreateRevision,
-    /// Revision of its last write.
+    /// Revision that last modified the key.
     ModRevision,
 }
 
-/// A comparison operator: state, operator, constant.
+/// A comparison operator. The key's state is the left operand, and the constant is the right one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum CompareOp {
     /// `==`
@@ -97,13 +97,13 @@ pub struct PutOp {
     pub key: String,
     /// The value.
     pub value: String,
-    /// The key ends so long after this write.
+    /// Time to live of the key, counted from this write.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ttl_ms: Option<Decimal>,
-    /// The key ends with this lease.
+    /// Lease to attach the key to.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub lease: Option<Decimal>,
-    /// What is written when it ends.
+    /// The put to execute when the key expires.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub on_expiry: Option<OnExpiry>,
 }
@@ -114,10 +114,10 @@ pub struct PutOp {
 pub struct GetOp {
     /// The key.
     pub key: String,
-    /// Reads as of this revision.
+    /// Revision to read at.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub revision: Option<Decimal>,
-    /// Reads as of this time, such as `2026-12-18T10:00Z`.
+    /// Time to read at, such as `2026-12-18T10:00Z`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub at: Option<String>,
 }
@@ -126,21 +126,21 @@ pub struct GetOp {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct TakeOp {
-    /// All keys that begin with it.
+    /// The prefix to take a key from.
     pub prefix: String,
-    /// Which key is the first.
+    /// Sort order that determines the first key.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub order: Option<Order>,
-    /// Moves the key: this replaces its prefix.
+    /// Moves the key by replacing its prefix with this one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub to: Option<String>,
-    /// The key ends so long after this write.
+    /// Time to live of the moved key, counted from this write.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ttl_ms: Option<Decimal>,
-    /// The key ends with this lease.
+    /// Lease to attach the moved key to.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub lease: Option<Decimal>,
-    /// When the moved key ends, its value is put under the old key again.
+    /// Restores the value under the original key when the moved key expires.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub put_back: bool,
 }
@@ -149,13 +149,13 @@ pub struct TakeOp {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct KeysOp {
-    /// All keys that begin with it.
+    /// Selects all keys with this prefix.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub prefix: Option<String>,
-    /// First key; left out: from the beginning.
+    /// Inclusive start of the range; defaults to the start of the key space.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub start: Option<String>,
-    /// First key beyond; left out: to the end.
+    /// Exclusive end of the range; defaults to the end of the key space.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub end: Option<String>,
 }
@@ -172,25 +172,25 @@ pub struct KeyOp {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct RangeOp {
-    /// All keys that begin with it.
+    /// Selects all keys with this prefix.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub prefix: Option<String>,
-    /// First key; left out: from the beginning.
+    /// Inclusive start of the range; defaults to the start of the key space.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub start: Option<String>,
-    /// First key beyond; left out: to the end.
+    /// Exclusive end of the range; defaults to the end of the key space.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub end: Option<String>,
-    /// At most so many items; left out or 0: as many as a page may hold.
+    /// Maximum number of items. If omitted or 0, the maximum page size applies.
     #[serde(default, deserialize_with = "lenient_u64")]
     pub limit: u64,
-    /// Left out: by key.
+    /// Sort order; defaults to ascending key order.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub order: Option<Order>,
-    /// Reads as of this revision.
+    /// Revision to read at.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub revision: Option<Decimal>,
-    /// Reads as of this time, such as `2026-12-18T10:00Z`.
+    /// Time to read at, such as `2026-12-18T10:00Z`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub at: Option<String>,
 }
@@ -198,40 +198,40 @@ pub struct RangeOp {
 /// An error in a transaction that is well-formed JSON. `at` is the path of the field, such as `compare[2].value`.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum TxnError {
-    /// A byte string that the encoding cannot read.
+    /// A byte string is not valid in the chosen encoding.
     #[error("{at}: {source}")]
     Text {
-        /// Where.
+        /// Path of the invalid field.
         at: String,
-        /// Why.
+        /// The underlying error.
         source: TextError,
     },
-    /// A time that is none.
+    /// A timestamp is invalid.
     #[error("{at}: {source}")]
     Time {
-        /// Where.
+        /// Path of the invalid field.
         at: String,
-        /// Why.
+        /// The underlying error.
         source: crate::time::NoTime,
     },
-    /// A constant of the wrong kind.
+    /// A constant has the wrong type or value.
     #[error("{at}: must be {expected}")]
     Constant {
-        /// Where.
+        /// Path of the invalid field.
         at: String,
-        /// What was expected.
+        /// Description of the expected value.
         expected: &'static str,
     },
-    /// `prefix` together with `start` or `end`.
-    #[error("{at}: give either prefix, or start and end")]
+    /// `prefix` is combined with `start` or `end`.
+    #[error("{at}: specify either prefix, or start and end")]
     PrefixAndBounds {
-        /// Where.
+        /// Path of the invalid field.
         at: String,
     },
 }
 
 impl TxnBody {
-    /// Parses a document, also with the byte-order mark that some editors write.
+    /// Parses a JSON document, skipping the byte-order mark that some editors write.
     pub fn from_json(bytes: &[u8]) -> serde_json::Result<TxnBody> {
         let mark = "\u{feff}".as_bytes();
         serde_json::from_slice(bytes.strip_prefix(mark).unwrap_or(bytes))
@@ -281,7 +281,7 @@ impl Compare {
                 Scalar::Number(_) => {
                     return Err(TxnError::Constant {
                         at: format!("{at}.value"),
-                        expected: "a string, as the target is the value",
+                        expected: "a string when the target is value",
                     });
                 }
             },
@@ -304,25 +304,26 @@ impl Compare {
     }
 }
 
-/// `revision` and `at` of a read, as the gRPC message has them.
+/// Converts the `revision` and `at` fields of a read to their gRPC form.
 fn past(revision: Option<Decimal>, time: Option<&str>, at: &str) -> Result<(u64, u64), TxnError> {
     let unix_ms =
         time.map(crate::time::parse).transpose().map_err(|source| TxnError::Time { at: format!("{at}.at"), source })?;
     Ok((revision.unwrap_or_default().0, unix_ms.unwrap_or(0)))
 }
 
-/// `ttl_ms` and `lease` of a write, as the gRPC message has them. There 0 is none, and would make a key that never ends.
+/// Converts the `ttl_ms` and `lease` fields of a write to their gRPC form. An explicit 0 is rejected, because gRPC
+/// treats it as unset and the key would never expire.
 fn life(ttl_ms: Option<Decimal>, lease: Option<Decimal>, at: &str) -> Result<(u64, u64), TxnError> {
     let number = |given: Option<Decimal>, field| match given {
         Some(Decimal(0)) => {
-            Err(TxnError::Constant { at: format!("{at}.{field}"), expected: "more than 0, or left out" })
+            Err(TxnError::Constant { at: format!("{at}.{field}"), expected: "greater than 0 or omitted" })
         }
         given => Ok(given.unwrap_or_default().0),
     };
     Ok((number(ttl_ms, "ttl_ms")?, number(lease, "lease")?))
 }
 
-/// `prefix`, `start` and `end` of an operation.
+/// Converts the `prefix`, `start` and `end` fields of an operation to a key range.
 fn keys([prefix, start, end]: [&Option<String>; 3], encoding: Encoding, at: &str) -> Result<v1::KeyRange, TxnError> {
     if prefix.is_some() && (start.is_some() || end.is_some()) {
         return Err(TxnError::PrefixAndBounds { at: at.to_owned() });

@@ -1,4 +1,4 @@
-//! The answer of `POST /v1/txn`.
+//! The response of `POST /v1/txn`.
 
 use super::{Decimal, Encoding, Item, TextError};
 use crate::v1;
@@ -9,9 +9,9 @@ use serde::{Deserialize, Serialize};
 pub struct TxnAnswer {
     /// Whether the comparisons held.
     pub succeeded: bool,
-    /// Revision of its writes; the last revision when it wrote nothing.
+    /// Revision of the transaction's writes, or the latest revision if it wrote nothing.
     pub revision: Decimal,
-    /// One result an operation of the list taken, in order.
+    /// One result per executed operation, in order.
     pub results: Vec<OpResult>,
 }
 
@@ -19,40 +19,40 @@ pub struct TxnAnswer {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum OpResult {
-    /// Of a put.
+    /// The result of a put.
     Put {},
-    /// Of a get.
+    /// The result of a get.
     Get {
-        /// Null when the key is absent.
+        /// The item; null if the key does not exist.
         item: Option<Item>,
     },
-    /// Of a delete.
+    /// The result of a delete.
     Delete {
-        /// Whether the key was there.
+        /// Whether the key existed.
         deleted: bool,
     },
-    /// Of a range.
+    /// The result of a range read.
     Range {
         /// Items in key order.
         items: Vec<Item>,
-        /// Whether the limit cut the answer.
+        /// Whether the limit truncated the result.
         more: bool,
     },
-    /// Of a count.
+    /// The result of a count.
     Count {
-        /// How many keys there are.
+        /// Number of keys in the range.
         count: u64,
     },
-    /// Of the deletion of a range.
+    /// The result of a range deletion.
     DeleteRange {
-        /// How many keys were deleted.
+        /// Number of keys deleted.
         deleted: u64,
     },
-    /// Of a take.
+    /// The result of a take.
     Take {
-        /// The key as it was; null when there was none.
+        /// The item before it was taken; null if no key matched.
         item: Option<Item>,
-        /// The key that it has now; null unless it was moved.
+        /// The new key; null unless the item was moved.
         moved_to: Option<String>,
     },
 }
@@ -66,7 +66,7 @@ impl TxnAnswer {
             results: answer
                 .results
                 .iter()
-                // Results of operations that this version does not know are left out.
+                // Skip the results of operations that this version does not know.
                 .filter_map(|result| result.result.as_ref())
                 .map(|result| OpResult::from_proto(result, encoding))
                 .collect::<Result<_, _>>()?,

@@ -43,7 +43,7 @@ fn a_whole_transaction() {
         message.failure[0].op,
         Some(v1::op::Op::Range(v1::op::Range { start: "c".into(), end: "d".into(), ..Default::default() }))
     );
-    // And the document survives being written.
+    // The document also round-trips through JSON.
     let again: TxnBody = serde_json::from_value(serde_json::to_value(&body).unwrap()).unwrap();
     assert_eq!(again, body);
 }
@@ -61,11 +61,11 @@ fn errors_have_the_path_of_the_field() {
     );
     assert_eq!(
         at(r#"{"compare": [{"key": "a", "target": "value", "op": "==", "value": 1}]}"#, Encoding::Utf8),
-        "compare[0].value: must be a string, as the target is the value"
+        "compare[0].value: must be a string when the target is value"
     );
     assert_eq!(
         at(r#"{"failure": [{"range": {"prefix": "a", "end": "b"}}]}"#, Encoding::Utf8),
-        "failure[0].range: give either prefix, or start and end"
+        "failure[0].range: specify either prefix, or start and end"
     );
 }
 

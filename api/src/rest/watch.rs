@@ -1,38 +1,38 @@
-//! Documents of changes: the events of a watch, and the versions of a key.
+//! JSON documents for watch events and for the version history of a key.
 
 use super::{Decimal, Encoding, Item, TextError};
 use crate::v1;
 use serde::{Deserialize, Serialize};
 
-/// What a change has done to its key.
+/// The type of a change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum ChangeKind {
-    /// It was written.
+    /// The key was written.
     Put,
-    /// It was deleted.
+    /// The key was deleted.
     Delete,
 }
 
-/// The change of one key.
+/// A change to one key.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Change {
-    /// Its revision.
+    /// Revision of the change.
     pub revision: Decimal,
-    /// What was done.
+    /// Whether the key was written or deleted.
     pub kind: ChangeKind,
     /// The key, in the document's encoding.
     pub key: String,
-    /// An expiry made the change; left out otherwise.
+    /// Whether an expiry caused the change; omitted if false.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub expired: bool,
-    /// The user who made it; left out if none is known.
+    /// The user who made the change; omitted if unknown.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub by: String,
-    /// What a put has written.
+    /// The item that was written; omitted for a deletion.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub item: Option<Item>,
-    /// What the key held before, if that was asked for and it existed.
+    /// The previous item, if it was requested and the key existed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub previous: Option<Item>,
 }
@@ -51,23 +51,23 @@ impl Change {
         })
     }
 
-    /// [`Change::from_proto`] of several.
+    /// Applies [`Change::from_proto`] to each change.
     pub fn all(changes: &[v1::Change], encoding: Encoding) -> Result<Vec<Self>, TextError> {
         changes.iter().map(|change| Change::from_proto(change, encoding)).collect()
     }
 }
 
-/// The data of an event of `GET /v1/watch`: the changes of one revision, or progress without any.
+/// The data of a `GET /v1/watch` event: the changes of one revision, or a progress notification if there are none.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Changes {
     /// The revision.
     pub revision: Decimal,
-    /// In key order.
+    /// The changes, in key order.
     pub changes: Vec<Change>,
-    /// The next event has more of this revision; left out otherwise.
+    /// Whether this revision continues in the next event; omitted if false.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub more: bool,
-    /// The node is not up to date; left out otherwise.
+    /// Whether the node is out of date; omitted if false.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub stale: bool,
 }
@@ -75,8 +75,8 @@ pub struct Changes {
 /// Response of `GET /v1/kv/{key}?history=N`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Versions {
-    /// Newest first.
+    /// The changes, newest first.
     pub changes: Vec<Change>,
-    /// Whether older ones are kept.
+    /// Whether older changes are available.
     pub more: bool,
 }

@@ -1,10 +1,10 @@
-//! Holds docs/errors.md to the codes.
+//! Checks that docs/errors.md matches the error codes.
 
 use mareedb_api::ErrorCode;
 
 fn row(code: ErrorCode) -> String {
     let retry = match code {
-        // A node says it of each answer: a repeat takes effect once if the request had a key.
+        // Nodes set `retryable` per response, because a retry is safe only with an idempotency key.
         ErrorCode::OutcomeUnknown => "with an idempotency key",
         _ if code.retryable() => "yes",
         _ => "no",
@@ -16,10 +16,10 @@ fn row(code: ErrorCode) -> String {
 fn every_code_stands_on_the_page_as_it_is() {
     let page = std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/errors.md")).unwrap();
     for code in ErrorCode::ALL {
-        assert!(page.contains(&row(code)), "docs/errors.md lacks this line:\n{}", row(code));
+        assert!(page.contains(&row(code)), "docs/errors.md is missing this line:\n{}", row(code));
     }
     let rows = page.lines().filter(|line| line.starts_with("| `")).count();
     let reasons = page.split("## Reasons").nth(1).unwrap_or_default();
     let reasons = reasons.lines().filter(|line| line.starts_with("| `")).count();
-    assert_eq!(rows - reasons, ErrorCode::ALL.len(), "a line for a code that is none");
+    assert_eq!(rows - reasons, ErrorCode::ALL.len(), "docs/errors.md lists an unknown error code");
 }

@@ -1,10 +1,10 @@
-//! The protos are those of the contract, and their descriptors are whole.
+//! Checks that the protos match the public contract and that their descriptors are complete.
 
 use mareedb_api::FILE_DESCRIPTOR_SET;
 use mareedb_api::v1;
 use prost::Message;
 
-/// What the test reads of `google.protobuf.FileDescriptorSet`.
+/// The subset of `google.protobuf.FileDescriptorSet` that the test reads.
 #[derive(Clone, PartialEq, Message)]
 struct Files {
     #[prost(message, repeated, tag = "1")]
@@ -111,7 +111,7 @@ fn services_are_those_of_the_contract() {
     );
 }
 
-/// Field numbers are for ever: a message encoded by hand decodes into the right fields.
+/// Field numbers must never change, so a fixed encoding must always decode into the same fields.
 #[test]
 fn field_numbers_do_not_move() {
     let encoded = [

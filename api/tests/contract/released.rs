@@ -1,4 +1,5 @@
-//! Programs that were compiled with the protos of release 0.1.0 understand this one: what they know has the same names, numbers and types.
+//! Checks compatibility with clients built from the protos of release 0.1.0. Every name, number and type of that
+//! release must be unchanged.
 
 use mareedb_api::FILE_DESCRIPTOR_SET;
 use prost::Message;
@@ -35,7 +36,7 @@ fn of_enum(kind: &EnumDescriptorProto, at: &str, facts: &mut BTreeSet<String>) {
     }
 }
 
-/// Everything that a program relies on.
+/// Returns the signature of every field, enum value and method that a client can depend on.
 fn facts(files: &FileDescriptorSet) -> BTreeSet<String> {
     let mut facts = BTreeSet::new();
     for file in files.file.iter().filter(|file| file.package() == "mareedb.v1") {
@@ -64,7 +65,7 @@ fn facts(files: &FileDescriptorSet) -> BTreeSet<String> {
 #[test]
 fn all_that_old_programs_know_is_as_it_was() {
     let files = ["kv", "cluster", "node"].map(|name| format!("mareedb/v1/{name}.proto"));
-    let old = protox::compile(files, [RELEASED]).expect("the released protos");
+    let old = protox::compile(files, [RELEASED]).expect("the released protos should compile");
     let new = FileDescriptorSet::decode(FILE_DESCRIPTOR_SET).expect("descriptors");
     let (old, new) = (facts(&old), facts(&new));
     assert!(old.len() > 50, "{old:?}");

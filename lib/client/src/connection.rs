@@ -1,6 +1,7 @@
-//! Sends requests to the endpoints in turn until one answers, within the request's timeout.
+//! Tries each endpoint in turn until one responds or the request times out.
 //!
-//! A node that does not answer uses up only its share of that time. [`Repeat`] says which requests may be sent again then.
+//! An unresponsive node consumes only its share of the timeout. [`Repeat`] determines whether the request may then be
+//! retried.
 
 use crate::tries::{Repeat, Tries};
 use crate::{Channel, Error, Security, TLS_FAILS, millis};
@@ -21,35 +22,38 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep_until, timeout_at};
 use tonic::transport::Endpoint;
 
-/// Attempts on top of one for each endpoint, for connections that break.
+/// Number of attempts beyond one per endpoint, to allow for broken connections.
 const EXTRA_ATTEMPTS: usize = 3;
-/// The largest answer that is accepted.
+/// Maximum size of a response.
 const ANSWER_BYTES_MAX: usize = 64 << 20;
-/// The node's timeout is a tenth shorter than the client's, but by this at most, so that its last answer still arrives.
+/// Upper bound on the time reserved for a response to arrive. The node's timeout is shorter than the client's by 10%,
+/// up to this bound.
 const RETURN_TIME_MAX: Duration = Duration::from_millis(500);
-/// The longest timeout that a node takes by default.
+/// The longest timeout that a node accepts by default.
 const NODE_TIMEOUT_MAX: Duration = Duration::from_secs(60);
-/// The pause after the first round of attempts. It doubles with each round.
+/// Backoff after the first round of attempts. It doubles with each round.
 const PAUSE: Duration = Duration::from_millis(20);
 const PAUSE_MAX: Duration = Duration::from_millis(500);
-/// ONCE-1: a write is repeated for so long at most, from its first attempt that may have taken effect. Nodes keep its key for five minutes by default.
+/// ONCE-1: Maximum time for which a write is retried, counted from the first attempt that may have taken effect. Nodes
+/// retain idempotency keys for five minutes by default.
 const KEY_KEPT: Duration = Duration::from_secs(120);
-/// Watches and waits on one TCP connection: a node takes 256 streams.
+/// Maximum number of watches and lock waits per TCP connection. A node accepts 256 streams per connection.
 const STREAMS_MAX: usize = 250;
-/// What a node may send ahead of one of those. The connection's window has all of them, so that one which is not read holds up no other.
+/// Flow-control window of a long-lived stream. The connection's window covers all streams, so an unread stream cannot
+/// block the others.
 const STREAM_WINDOW_BYTES: u32 = 256 << 10;
-/// A connection with open requests is given up when its node answers no ping for so long, and gets one so often.
+/// Keep-alive ping interval and timeout for connections with requests in flight.
 const PING: Duration = Duration::from_secs(3);
 
-/// A TCP connection. It counts its users: a watch keeps one while it lasts.
+/// A TCP connection whose reference count tracks its users. A watch holds one reference for its lifetime.
 pub(crate) type SharedChannel = Arc<Channel>;
 
 struct Node {
     endpoint: String,
-    /// For requests that end soon.
+    /// The connection for short-lived requests.
     short: Mutex<Option<SharedChannel>>,
     long: Mutex<Vec<SharedChannel>>,
-    /// The longest timeout that it takes, in milliseconds, as far as that is known.
+    /// The longest timeout that the node is believed to accept, in milliseconds.
     timeout_ms_max: AtomicU64,
 }
 
@@ -79,7 +83,7 @@ impl Node {
                     .initial_connection_window_size(256 * STREAM_WINDOW_BYTES)
                     .connect_timeout(PING)
             };
-            // At once, so that all watches that come back in this moment share it.
+            // Register the channel before it connects, so that watches that reconnect concurrently share it.
             let shared = Arc::new(security.channel(&self.endpoint, tune).map_err(|error| error.to_string())?);
             self.long.lock().push(shared.clone());
             return Ok(shared);
@@ -87,12 +91,12 @@ impl Node {
         match timeout_at(until, security.connect(&self.endpoint, pinged)).await {
             Ok(Ok(channel)) => Ok(self.short.lock().get_or_insert(Arc::new(channel)).clone()),
             Ok(Err(error)) => Err(why_not_connected(&error)),
-            Err(_) => Err("no connection in time".into()),
+            Err(_) => Err("connection timed out".into()),
         }
     }
 
-    /// Sends a request. If its timeout is above the node's `limits.timeout_ms_max`, the node does nothing and names that limit, with which
-    /// the request is sent again.
+    /// Sends a request. If the timeout exceeds the node's `limits.timeout_ms_max`, the node rejects the request without
+    /// executing it and reports the limit. The request is then retried with that limit.
     async fn send<T, F>(
         &self,
         request: &mut impl FnMut(Channel, u64) -> F,
@@ -112,32 +116,36 @@ impl Node {
         }
     }
 
-    /// The next request gets a new connection.
+    /// Removes a channel from the pool, so that the next request reconnects.
     fn forget(&self, shared: &SharedChannel) {
         self.short.lock().take_if(|own| Arc::ptr_eq(own, shared));
         self.long.lock().retain(|own| !Arc::ptr_eq(own, shared));
     }
 }
 
-/// The endpoints, and the timeout of requests. A clone shares the TCP connections, and knows who has answered last.
+/// A set of endpoints with failover and a request timeout.
+///
+/// Clones share the TCP connections and the record of which endpoint responded last.
 #[derive(Clone)]
 pub struct Connection {
     nodes: Arc<[Arc<Node>]>,
     timeout: Duration,
-    /// Index of the endpoint for the next request: the last one that answered.
+    /// Index of the endpoint to try first, which is the one that responded last.
     first: Arc<AtomicUsize>,
-    /// Whether attempts go on after all endpoints were tried.
+    /// Whether to keep retrying after every endpoint has been tried.
     is_persistent: bool,
     security: Security,
 }
 
 impl Connection {
-    /// Connects to no endpoint yet. There has to be one at least, as `HOST:PORT`. It has neither TLS nor credentials.
+    /// Creates a connection without TLS or credentials. It connects on first use.
+    ///
+    /// `endpoints` must contain at least one `HOST:PORT` address.
     pub fn new(endpoints: Vec<String>, timeout: Duration) -> Connection {
         Connection::secured(endpoints, timeout, Security::default())
     }
 
-    /// The same with TLS or credentials.
+    /// Creates a connection that uses the given TLS settings and credentials. It connects on first use.
     pub fn secured(endpoints: Vec<String>, timeout: Duration, security: Security) -> Connection {
         Connection {
             nodes: endpoints.into_iter().map(Node::new).collect(),
@@ -148,18 +156,18 @@ impl Connection {
         }
     }
 
-    /// A connection to one endpoint alone, secured like this one.
+    /// Creates a connection to a single endpoint, with the same TLS settings and credentials.
     #[must_use]
     pub fn to(&self, endpoint: &str, timeout: Duration) -> Connection {
         Connection::secured(vec![endpoint.to_owned()], timeout, self.security.clone())
     }
 
-    /// How it connects.
+    /// Returns the TLS settings and credentials.
     pub fn security(&self) -> &Security {
         &self.security
     }
 
-    /// The same with more endpoints, which are asked when these do not answer.
+    /// Returns a copy with additional endpoints, which are tried if the existing ones do not respond.
     #[must_use]
     pub fn with(&self, more: impl IntoIterator<Item = String>) -> Connection {
         let mut nodes = self.nodes.to_vec();
@@ -171,7 +179,7 @@ impl Connection {
         Connection { nodes: nodes.into(), first: Arc::new(self.first.load(Ordering::Relaxed).into()), ..self.clone() }
     }
 
-    /// The same with this endpoint, which is asked first.
+    /// Returns a copy that tries `endpoint` first, adding it if necessary.
     #[must_use]
     pub fn with_first(&self, endpoint: String) -> Connection {
         let connection = self.with([endpoint.clone()]);
@@ -180,47 +188,48 @@ impl Connection {
         connection
     }
 
-    /// The same with another timeout.
+    /// Returns a copy with a different request timeout.
     #[must_use]
     pub fn with_timeout(&self, timeout: Duration) -> Connection {
         Connection { timeout, ..self.clone() }
     }
 
-    /// The same, which tries again and again until the timeout is over, also when nodes are overloaded.
+    /// Makes the connection retry until the timeout expires, even if nodes are overloaded.
     #[must_use]
     pub fn persistent(self) -> Connection {
         Connection { is_persistent: true, ..self }
     }
 
-    /// Time for a request with all its attempts.
+    /// Returns the timeout for a request, including all retries.
     pub fn timeout(&self) -> Duration {
         self.timeout
     }
 
-    /// The endpoint to which the next request is sent first.
+    /// Returns the endpoint that the next request tries first.
     pub fn endpoint(&self) -> &str {
         &self.nodes[self.first.load(Ordering::Relaxed)].endpoint
     }
 
-    /// All endpoints.
+    /// Returns all endpoints.
     pub fn endpoints(&self) -> impl ExactSizeIterator<Item = &str> + Clone {
         self.nodes.iter().map(|node| node.endpoint.as_str())
     }
 
-    /// Makes the endpoint after this one the first for later requests.
+    /// Makes later requests start at the next endpoint.
     pub fn next_endpoint(&self) {
         self.leave(self.first.load(Ordering::Relaxed));
     }
 
-    /// Of many requests that fail at one node, one moves on.
+    /// Advances past endpoint `at` if it is still the preferred one, so that concurrent failures advance only once.
     pub(crate) fn leave(&self, at: usize) {
         let _ = self.first.compare_exchange(at, (at + 1) % self.nodes.len(), Ordering::Relaxed, Ordering::Relaxed);
     }
 
-    /// Sends a request to each endpoint in turn until one answers. `request` gets the node's timeout in milliseconds.
+    /// Sends a request to each endpoint in turn until one responds. `request` receives a channel and the server-side
+    /// timeout in milliseconds.
     ///
     /// # Errors
-    /// A node's error, why none answered, or that a write's outcome is unknown.
+    /// Returns an error if a node rejects the request, no node responds, or the outcome of a write is unknown.
     pub async fn call<T, F>(&self, repeat: Repeat<'_>, request: impl FnMut(Channel, u64) -> F) -> Result<T, Error>
     where
         F: Future<Output = Result<T, tonic::Status>>,
@@ -228,8 +237,9 @@ impl Connection {
         Ok(self.call_with(repeat, None, request).await?.0)
     }
 
-    /// [`Connection::call`]. With a `wait` the request lasts: it may take so much longer, on a connection for such. Also returns that, and the index
-    /// of the endpoint.
+    /// Sends a request like [`Connection::call`], and also returns the channel and the index of the endpoint.
+    ///
+    /// If `wait` is set, the request uses a connection for long-lived streams and may take that much longer.
     pub(crate) async fn call_with<T, F>(
         &self,
         repeat: Repeat<'_>,
@@ -271,7 +281,7 @@ impl Connection {
                         Some(status) => Error::from_status(&node.endpoint, status),
                         None => Error::no_answer(&node.endpoint, began.elapsed()),
                     };
-                    // A node that has stood still takes writes only over a new connection.
+                    // A node that was paused accepts writes only over a new connection.
                     if matches!(error.code(), None | Some(ErrorCode::NotReady)) {
                         node.forget(&shared);
                     }
@@ -297,53 +307,53 @@ impl Connection {
         Err(tries.into_failure())
     }
 
-    /// A gRPC client for keys.
+    /// Creates a gRPC client for key-value operations.
     pub fn kv(channel: Channel) -> KvClient<Channel> {
         KvClient::new(channel).max_decoding_message_size(ANSWER_BYTES_MAX)
     }
 
-    /// A gRPC client for leases.
+    /// Creates a gRPC client for leases.
     pub fn leases(channel: Channel) -> LeasesClient<Channel> {
         LeasesClient::new(channel)
     }
 
-    /// A gRPC client for locks.
+    /// Creates a gRPC client for locks.
     pub fn locks(channel: Channel) -> LocksClient<Channel> {
         LocksClient::new(channel).max_decoding_message_size(ANSWER_BYTES_MAX)
     }
 
-    /// A gRPC client for backups.
+    /// Creates a gRPC client for backups.
     pub fn backups(channel: Channel) -> BackupsClient<Channel> {
         BackupsClient::new(channel).max_decoding_message_size(ANSWER_BYTES_MAX)
     }
 
-    /// A gRPC client for the cluster's status and leadership.
+    /// Creates a gRPC client for cluster status and leadership.
     pub fn cluster(channel: Channel) -> ClusterClient<Channel> {
         ClusterClient::new(channel)
     }
 
-    /// A gRPC client for a node's status.
+    /// Creates a gRPC client for node status.
     pub fn node(channel: Channel) -> NodeClient<Channel> {
         NodeClient::new(channel)
     }
 
-    /// A gRPC client for users and rights.
+    /// Creates a gRPC client for users and permissions.
     pub fn auth(channel: Channel) -> AuthClient<Channel> {
         AuthClient::new(channel).max_decoding_message_size(ANSWER_BYTES_MAX)
     }
 
-    /// The service of partitions.
+    /// Creates a gRPC client for partitions.
     pub fn partitioning(channel: Channel) -> PartitioningClient<Channel> {
         PartitioningClient::new(channel).max_decoding_message_size(ANSWER_BYTES_MAX)
     }
 
-    /// A gRPC client for TamperLock.
+    /// Creates a gRPC client for TamperLock.
     pub fn trust(channel: Channel) -> TrustClient<Channel> {
         TrustClient::new(channel).max_decoding_message_size(ANSWER_BYTES_MAX)
     }
 }
 
-/// Between half of a pause and all of it, so that clients do not come back at once.
+/// Returns a random duration between 50% and 100% of the given one, so that clients do not retry simultaneously.
 pub(crate) fn jitter(pause: Duration) -> Duration {
     pause / 2 + pause / 2 * (getrandom::u32().unwrap_or(0) % 256) / 255
 }
@@ -354,7 +364,7 @@ fn sources<'a>(
     std::iter::successors(error.source(), |error| error.source())
 }
 
-/// Why a request was not sent, if it failed since its connection could not be made anew.
+/// Returns the cause if the request was never sent because reconnecting failed.
 fn refusal(status: &tonic::Status) -> Option<String> {
     let failed = sources(status).find(|error| error.is::<tonic::ConnectError>());
     failed.map(why_not_connected)
@@ -368,20 +378,20 @@ fn why_not_connected(error: &(dyn std::error::Error + 'static)) -> String {
     }
 }
 
-/// The node's timeout, if the client waits until `until`.
+/// Returns the server-side timeout for a request whose client deadline is `until`.
 fn node_timeout_ms(until: Instant) -> u64 {
     let span = until.saturating_duration_since(Instant::now());
     millis(span - (span / 10).min(RETURN_TIME_MAX)).max(1)
 }
 
-/// The limit that a node names when it rejects this timeout. All releases use these words.
+/// Extracts the node's limit from an error that rejects `timeout_ms`. All releases use the same wording.
 fn timeout_limit(status: &tonic::Status, timeout_ms: u64) -> Option<u64> {
     let error = mareedb_api::ApiError::from_status(status).filter(|error| error.code == ErrorCode::BadRequest)?;
     let limit = error.message.strip_prefix(&format!("timeout_ms is {timeout_ms}, at most "))?.parse().ok()?;
     (1..timeout_ms).contains(&limit).then_some(limit)
 }
 
-/// An error's message with those of its sources, in one line.
+/// Formats an error and its sources on one line.
 fn with_sources(error: &(dyn std::error::Error + 'static)) -> String {
     sources(error).fold(error.to_string(), |text, inner| match inner.to_string() {
         inner if text.contains(&inner) => text,
@@ -389,16 +399,16 @@ fn with_sources(error: &(dyn std::error::Error + 'static)) -> String {
     })
 }
 
-/// A random idempotency key, with which a write may be sent again.
+/// Generates a random idempotency key, which makes a write safe to retry.
 ///
 /// # Errors
-/// The system gives no random bytes.
+/// Returns an error if the system's random number generator fails.
 pub fn idempotency_key() -> Result<String, Error> {
     Ok(format!("cli-{:032x}", u128::from_be_bytes(random()?)))
 }
 
 pub(crate) fn random<const N: usize>() -> Result<[u8; N], Error> {
     let mut bytes = [0; N];
-    getrandom::fill(&mut bytes).map_err(|error| Error::Other(format!("no random bytes: {error}")))?;
+    getrandom::fill(&mut bytes).map_err(|error| Error::Other(format!("cannot generate random bytes: {error}")))?;
     Ok(bytes)
 }

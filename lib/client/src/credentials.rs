@@ -1,20 +1,22 @@
-//! Finds a client's CA and credentials in the environment and in a file (docs/users.md).
+//! Loads a client's CA and credentials from the environment and a credentials file (docs/users.md).
 
 use crate::Error;
 use serde::Deserialize;
 use std::path::{Path, PathBuf};
 
-/// Whom a client trusts, and who it is. SEC-13: it has no `Debug`.
+/// A client's trusted CAs and credentials.
+///
+/// SEC-13: This type holds secrets, so it does not implement `Debug`.
 #[derive(Clone, Default, PartialEq, Eq, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Credentials {
-    /// A PEM file with the CAs of the nodes. With it, connections have TLS.
+    /// A PEM file with the CAs that issued the nodes' certificates. Setting it enables TLS.
     pub ca: Option<PathBuf>,
     /// A PEM file with a user's key and certificate. Its CAs are trusted, unless `ca` is set.
     pub cert: Option<PathBuf>,
-    /// A token.
+    /// A bearer token.
     pub token: Option<String>,
-    /// The user whose password is given.
+    /// The user name for password authentication.
     pub user: Option<String>,
     /// The password.
     pub password: Option<String>,
@@ -25,18 +27,21 @@ fn variable(name: &str) -> Option<String> {
     Some(value.to_string_lossy().into_owned()).filter(|value| !value.is_empty())
 }
 
-/// `~/.config/mareedb/credentials.toml`, if it is there.
+/// Returns the path of `~/.config/mareedb/credentials.toml` if that file exists.
 fn default_file() -> Option<PathBuf> {
     let dir = variable("XDG_CONFIG_HOME").or_else(|| Some(variable("HOME")? + "/.config"))?;
     Some(Path::new(&dir).join("mareedb/credentials.toml")).filter(|file| file.exists())
 }
 
 impl Credentials {
-    /// Those of the variables `MAREEDB_CA`, `MAREEDB_CERT`, `MAREEDB_TOKEN`, `MAREEDB_USER` and `MAREEDB_PASSWORD`, or else of a file: this one, that
-    /// of `MAREEDB_CREDENTIALS`, or `~/.config/mareedb/credentials.toml`. A file that is given here comes before the variables.
+    /// Loads credentials from the environment and a credentials file.
+    ///
+    /// The environment variables are `MAREEDB_CA`, `MAREEDB_CERT`, `MAREEDB_TOKEN`, `MAREEDB_USER` and
+    /// `MAREEDB_PASSWORD`. If `file` is given, it takes precedence over them. Otherwise they take precedence over the
+    /// file named by `MAREEDB_CREDENTIALS`, which defaults to `~/.config/mareedb/credentials.toml`.
     ///
     /// # Errors
-    /// The file cannot be used.
+    /// Returns an error if the file cannot be read or parsed.
     pub fn find(file: Option<&Path>) -> Result<Credentials, Error> {
         let variables = Credentials {
             ca: variable("MAREEDB_CA").map(PathBuf::from),
@@ -58,15 +63,15 @@ impl Credentials {
         parsed.map_err(|why| Error::Other(format!("{}: {why}", file.display())))
     }
 
-    /// Reads a file's text. Its paths begin at `dir`.
+    /// Parses the contents of a credentials file. Relative paths are resolved against `dir`.
     ///
     /// # Errors
-    /// The line that is wrong, without its text: that may be a secret.
+    /// Returns a message with the number of the invalid line. The line is not quoted, because it may contain a secret.
     pub fn parse(text: &str, dir: &Path) -> Result<Credentials, String> {
         let mut read: Credentials = toml::from_str(text).map_err(|error| {
             let before = text.bytes().take(error.span().map_or(0, |span| span.start));
             let line = 1 + before.filter(|byte| *byte == b'\n').count();
-            format!("line {line} is not like token = \"maree_...\"; the names are ca, cert, token, user and password")
+            format!("line {line} is invalid: expected a setting such as token = \"maree_...\"; valid names are ca, cert, token, user and password")
         })?;
         for path in [&mut read.ca, &mut read.cert].into_iter().flatten() {
             *path = match (path.strip_prefix("~"), variable("HOME")) {
@@ -77,12 +82,12 @@ impl Credentials {
         Ok(read)
     }
 
-    /// Whether they say who the client is.
+    /// Returns whether the credentials identify a user by certificate, token or name.
     pub fn name_a_user(&self) -> bool {
         self.cert.is_some() || self.token.is_some() || self.user.is_some()
     }
 
-    /// These, and what they lack from others. Two users are never mixed.
+    /// Fills in missing fields from `others`, without mixing the credentials of different users.
     #[must_use]
     pub fn or(self, others: Credentials) -> Credentials {
         let ca = self.ca.clone().or(others.ca.clone());

@@ -5,65 +5,68 @@ use futures::future::BoxFuture;
 use mareedb_api::ApiError;
 use std::time::Duration;
 
-/// Items that one request of a list asks for.
+/// Maximum number of items requested per page.
 const PAGE_ITEMS: u64 = 10_000;
 
 /// The items of a range at one revision.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct List {
-    /// In the order that was asked for.
+    /// The items, in the requested order.
     pub items: Vec<v1::Item>,
-    /// The revision that was read, from which a watch goes on.
+    /// The revision that was read. A watch can start from it.
     pub revision: u64,
 }
 
-/// A put, which is sent when it is awaited and gives its revision. A condition that does not hold is `PRECONDITION_FAILED`.
-#[must_use = "it is sent when it is awaited"]
+/// A builder for a put. Awaiting it sends the request and returns the revision of the write.
+///
+/// The put fails with `PRECONDITION_FAILED` if a condition does not hold.
+#[must_use = "the request is not sent unless it is awaited"]
 pub struct Put<'a> {
     client: &'a Client,
     request: v1::PutRequest,
 }
 
 impl Put<'_> {
-    /// Only if the key is absent.
+    /// Writes the key only if it does not exist.
     pub fn if_absent(mut self) -> Self {
         self.request.if_absent = true;
         self
     }
 
-    /// Only if the key was last written at this revision.
+    /// Writes the key only if it was last modified at `revision`.
     pub fn if_revision(mut self, revision: u64) -> Self {
         self.request.if_mod_revision = Some(revision);
         self
     }
 
-    /// The key ends so long after the write.
+    /// Makes the key expire `ttl` after the write.
     pub fn ttl(mut self, ttl: Duration) -> Self {
-        // 0 would be a key that never ends.
+        // A TTL of 0 would mean that the key never expires.
         self.request.ttl_ms = millis(ttl).max(1);
         self
     }
 
-    /// The key ends with this lease.
+    /// Attaches the key to `lease`, so that it expires with the lease.
     pub fn lease(mut self, lease: &Lease) -> Self {
         self.request.lease = lease.id();
         self
     }
 
-    /// When the key ends, `key` gets this value; `None`: that of the key that ends.
+    /// Writes `value` to `key` when the key of this put expires. If `value` is `None`, the expiring key's value is
+    /// used.
     pub fn on_expiry(mut self, key: impl AsRef<[u8]>, value: Option<&[u8]>) -> Self {
         self.request.on_expiry = Some(v1::OnExpiry { key: bytes(key), value: value.map(bytes) });
         self
     }
 
-    /// With this key in place of a random one, so that a later run can repeat the write.
+    /// Uses this idempotency key instead of a random one, so that a later run of the program can retry the write.
     pub fn idempotency_key(mut self, key: impl Into<String>) -> Self {
         self.request.idempotency_key = key.into();
         self
     }
 }
 
-/// Gives a write a random idempotency key, unless it has one.
+/// Generates a random idempotency key if `key` is empty.
 pub(crate) fn fill_key(key: &mut String) -> Result<(), Error> {
     if key.is_empty() {
         *key = idempotency_key()?;
@@ -84,14 +87,14 @@ impl<'a> IntoFuture for Put<'a> {
     }
 }
 
-/// A request for all items of a range.
+/// Builds a request for all items in `range`.
 pub(crate) fn range_request(range: &v1::KeyRange) -> Result<v1::RangeRequest, Error> {
-    let (start, end) = range.bounds().ok_or_else(|| ApiError::bad_request("the range is given in two ways"))?;
+    let (start, end) = range.bounds().ok_or_else(|| ApiError::bad_request("the range is ambiguous: specify only one of key, prefix, or start and end"))?;
     Ok(v1::RangeRequest { start, end, ..v1::RangeRequest::default() })
 }
 
 impl Client {
-    /// Writes a key.
+    /// Returns a builder that writes a key when it is awaited.
     pub fn put(&self, key: impl AsRef<[u8]>, value: impl AsRef<[u8]>) -> Put<'_> {
         Put {
             client: self,
@@ -99,36 +102,36 @@ impl Client {
         }
     }
 
-    /// Reads a key linearizably; `None`: it is absent.
+    /// Reads a key linearizably. Returns `None` if the key does not exist.
     ///
     /// # Errors
-    /// See [`Error`].
+    /// Returns an [`Error`] if the request fails.
     pub async fn get(&self, key: impl AsRef<[u8]>) -> Result<Option<v1::Item>, Error> {
         Ok(self.get_by(v1::GetRequest { key: bytes(key), ..v1::GetRequest::default() }).await?.item)
     }
 
-    /// Reads a key in any way: stale, or in the past.
+    /// Reads a key with custom options, such as a stale read or a past revision.
     ///
     /// # Errors
-    /// See [`Error`].
+    /// Returns an [`Error`] if the request fails.
     pub async fn get_by(&self, request: v1::GetRequest) -> Result<v1::GetResponse, Error> {
         call!(self.connection, Repeat::Read, kv.get(request)).await
     }
 
-    /// Deletes a key. Returns whether it was there.
+    /// Deletes a key and returns whether it existed.
     ///
     /// # Errors
-    /// See [`Error`].
+    /// Returns an [`Error`] if the request fails.
     pub async fn delete(&self, key: impl AsRef<[u8]>) -> Result<bool, Error> {
         let request =
             v1::DeleteRequest { key: bytes(key), idempotency_key: idempotency_key()?, ..v1::DeleteRequest::default() };
         Ok(call!(self.connection, Repeat::Keyed(&request.idempotency_key), kv.delete(request)).await?.deleted)
     }
 
-    /// Deletes the keys of a range, which is not that of all keys. Returns how many.
+    /// Deletes the keys in `range` and returns how many were deleted. The range must not be the whole key space.
     ///
     /// # Errors
-    /// See [`Error`].
+    /// Returns an [`Error`] if the request fails.
     pub async fn delete_range(&self, range: v1::KeyRange) -> Result<u64, Error> {
         let request = v1::DeleteRangeRequest {
             range: Some(range),
@@ -138,27 +141,27 @@ impl Client {
         Ok(call!(self.connection, Repeat::Keyed(&request.idempotency_key), kv.delete_range(request)).await?.deleted)
     }
 
-    /// Counts the keys of a range.
+    /// Counts the keys in `range`.
     ///
     /// # Errors
-    /// See [`Error`].
+    /// Returns an [`Error`] if the request fails.
     pub async fn count(&self, range: v1::KeyRange) -> Result<u64, Error> {
         let request = range_request(&range)?;
         Ok(call!(self.connection, Repeat::Read, kv.count(request)).await?.count)
     }
 
-    /// Reads all items of a range, at one revision.
+    /// Reads all items in `range` at a single revision.
     ///
     /// # Errors
-    /// See [`Error`].
+    /// Returns an [`Error`] if the request fails.
     pub async fn list(&self, range: v1::KeyRange) -> Result<List, Error> {
         self.list_by(range_request(&range)?).await
     }
 
-    /// Reads a range in any way: with a limit, in an order, stale, or in the past.
+    /// Reads a range with custom options, such as a limit, a sort order, a stale read or a past revision.
     ///
     /// # Errors
-    /// See [`Error`].
+    /// Returns an [`Error`] if the request fails.
     pub async fn list_by(&self, mut request: v1::RangeRequest) -> Result<List, Error> {
         let (mut list, limit) = (List::default(), request.limit);
         loop {
@@ -175,10 +178,10 @@ impl Client {
         }
     }
 
-    /// Reads the next page of a range, at any node, and makes the request ask for the one after it. The page after the last one is empty.
+    /// Reads the next page of a range from any node and advances `request` past it. An empty page marks the end.
     ///
     /// # Errors
-    /// See [`Error`].
+    /// Returns an [`Error`] if the request fails.
     pub async fn next_page(&self, request: &mut v1::RangeRequest) -> Result<List, Error> {
         let first = self.connection.call(Repeat::Read, |channel, timeout_ms| {
             let request = v1::RangeRequest { timeout_ms, ..request.clone() };
@@ -190,7 +193,9 @@ impl Client {
     }
 }
 
-/// Makes a request ask for what follows the last item of a page of this revision. In key order also nodes of the first release understand it.
+/// Advances `request` past `last`, the final item of a page read at `revision`.
+///
+/// In ascending key order, the resulting request is also compatible with nodes of the first release.
 pub fn continue_after(request: &mut v1::RangeRequest, revision: u64, last: Option<&v1::Item>) {
     use mareedb_api::keys::{after_prefix, next_key};
     (request.revision, request.at_unix_ms) = (revision, 0);

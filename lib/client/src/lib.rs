@@ -1,4 +1,4 @@
-//! The Rust client of Maree-DB. The manual is docs/clients.md.
+//! The Rust client for Maree-DB. See docs/clients.md for the manual.
 //!
 //! ```no_run
 //! # async fn example() -> Result<(), mareedb_client::Error> {
@@ -17,7 +17,8 @@
 //! # }
 //! ```
 //!
-//! Each write has an idempotency key, and is sent again, to any node, until it is answered or its time is over: it takes effect once.
+//! The client retries each write, on any node, until it receives a response or times out. Every write carries an
+//! idempotency key, so it takes effect at most once.
 
 pub mod backup;
 mod connection;
@@ -46,17 +47,17 @@ pub use watch::{Event, Watch};
 use futures::future::join_all;
 use std::time::Duration;
 
-/// How long a request may take with all its attempts, unless [`Client::with_timeout`] says otherwise.
+/// Default timeout for a request, including all retries. [`Client::with_timeout`] overrides it.
 const TIMEOUT: Duration = Duration::from_secs(10);
-/// Time that a node has to say who it is.
+/// Timeout for the status request that identifies a node.
 const STATUS_LIMIT: Duration = Duration::from_secs(1);
 
-/// All keys that begin with a prefix.
+/// Returns the range of all keys that start with `prefix`.
 pub fn prefix(prefix: impl AsRef<[u8]>) -> v1::KeyRange {
     v1::KeyRange::of_prefix(prefix)
 }
 
-/// One key, as a range.
+/// Returns the range that contains only `key`.
 pub fn key(key: impl AsRef<[u8]>) -> v1::KeyRange {
     v1::KeyRange::of_key(key)
 }
@@ -69,7 +70,7 @@ fn millis(duration: Duration) -> u64 {
     u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
 }
 
-/// Sends a request of a service, which has a `timeout_ms`, by the rules of a [`Connection`].
+/// Sends a unary request through a [`Connection`], setting its `timeout_ms` field on each attempt.
 macro_rules! call {
     ($connection:expr, $repeat:expr, $service:ident.$method:ident($request:expr)) => {
         $connection.call($repeat, |channel, timeout_ms| {
@@ -81,52 +82,54 @@ macro_rules! call {
 }
 pub(crate) use call;
 
-/// A client of one cluster. A clone shares its connections.
+/// A client for one cluster. Clones share the underlying connections.
 #[derive(Clone)]
 pub struct Client {
     connection: Connection,
 }
 
 impl From<Connection> for Client {
-    /// A client of these endpoints alone, which tries until the connection's timeout is over.
+    /// Creates a client that uses only the connection's endpoints and retries until its timeout expires.
     fn from(connection: Connection) -> Client {
         Client { connection: connection.persistent() }
     }
 }
 
 impl Client {
-    /// Connects to one of these nodes, each `HOST:PORT` of gRPC, and adds the other members that answer now. CA and credentials are those
-    /// of [`Credentials::find`].
+    /// Connects to a cluster through one of the given gRPC endpoints (`HOST:PORT`).
+    ///
+    /// Other members that are currently reachable are added as endpoints. The CA and credentials come from
+    /// [`Credentials::find`].
     ///
     /// # Errors
-    /// None of them answers, or the credentials cannot be used.
+    /// Returns an error if no endpoint responds or the credentials are unusable.
     pub async fn connect(endpoints: impl IntoIterator<Item = impl Into<String>>) -> Result<Client, Error> {
         Client::connect_with(endpoints, Security::new(&Credentials::find(None)?)?).await
     }
 
-    /// The same with TLS and credentials of the program's own choice.
+    /// Connects like [`Client::connect`], but with the given TLS settings and credentials.
     ///
     /// # Errors
-    /// None of them answers.
+    /// Returns an error if no endpoint responds.
     pub async fn connect_with(
         endpoints: impl IntoIterator<Item = impl Into<String>>,
         security: Security,
     ) -> Result<Client, Error> {
         let endpoints: Vec<String> = endpoints.into_iter().map(Into::into).collect();
         if endpoints.is_empty() {
-            return Err(Error::Other("no endpoint is given".into()));
+            return Err(Error::Other("at least one endpoint is required".into()));
         }
         Client::from(Connection::secured(endpoints, TIMEOUT, security)).with_members().await
     }
 
-    /// The same client with the other members that answer now.
+    /// Returns a client that also uses the other members that are currently reachable.
     ///
     /// # Errors
-    /// No node answers.
+    /// Returns an error if no node responds.
     pub async fn with_members(&self) -> Result<Client, Error> {
         let status = status(&self.connection).await?;
         let cluster = &status.cluster_id;
-        // Nodes may call each other by addresses that mean something else here, or nothing.
+        // From this machine, a member's peer address may be unreachable or belong to a different cluster.
         let members = status.members.iter().map(async |member| {
             let there = status_of(&self.connection, &member.addr).await?;
             (there.cluster_id == *cluster).then(|| member.addr.clone())
@@ -134,13 +137,13 @@ impl Client {
         Ok(Client { connection: self.connection.with(join_all(members).await.into_iter().flatten()) })
     }
 
-    /// The same client with another time limit for each request.
+    /// Returns a client with a different request timeout.
     #[must_use]
     pub fn with_timeout(&self, timeout: Duration) -> Client {
         Client { connection: self.connection.with_timeout(timeout) }
     }
 
-    /// Its connection, for requests that have no method here.
+    /// Returns the underlying connection, for requests that `Client` has no method for.
     pub fn connection(&self) -> &Connection {
         &self.connection
     }

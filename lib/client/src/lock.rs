@@ -1,13 +1,14 @@
-//! Locks with fencing tokens, and elections: the leader is who holds a lock, whose value says where to find it.
+//! Locks with fencing tokens, and leader elections. The leader is the holder of a lock, and the lock's value tells
+//! other clients how to reach it.
 
 use crate::{ApiError, Client, Connection, Error, ErrorCode, Lease, Repeat, bytes, call, compare, millis, v1};
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// How long one request waits at a node. Each node allows that much.
+/// Maximum time that a single request waits on a node. Every node allows at least this much.
 const WAIT: Duration = Duration::from_secs(5);
 
-/// A lock that is held until it is released or its lease is lost. Dropping it releases nothing.
+/// A lock that is held until it is released or its lease is lost. Dropping this value does not release the lock.
 #[derive(Clone)]
 pub struct Lock {
     client: Client,
@@ -15,21 +16,22 @@ pub struct Lock {
 }
 
 impl Client {
-    /// Waits for a lock, for as long as it takes.
+    /// Acquires a lock, waiting indefinitely.
     ///
-    /// After an error, and when the future is dropped, its key may be in the queue and get the lock. So ask again, or
-    /// revoke or drop the lease.
+    /// If the call fails or the future is dropped, the caller's key may remain queued and acquire the lock later. In
+    /// that case, call this method again, or revoke or drop the lease.
     ///
     /// # Errors
-    /// See [`Error`]; `NOT_FOUND` if the lease is lost.
+    /// Returns `NOT_FOUND` if the lease is lost, or another [`Error`] if the request fails.
     pub async fn lock(&self, name: impl AsRef<[u8]>, lease: &Lease) -> Result<Lock, Error> {
         self.campaign(name, b"", lease, None).await
     }
 
-    /// [`Client::lock`] with a value that others see, and for `wait` at most.
+    /// Acquires a lock like [`Client::lock`], publishing `value` to other clients and waiting at most `wait`.
     ///
     /// # Errors
-    /// As [`Client::lock`]; `PRECONDITION_FAILED` if somebody else holds the lock after `wait`.
+    /// Returns `PRECONDITION_FAILED` if another client still holds the lock after `wait`, or any error of
+    /// [`Client::lock`].
     pub async fn campaign(
         &self,
         name: impl AsRef<[u8]>,
@@ -41,8 +43,8 @@ impl Client {
         let request =
             v1::LockRequest { name: bytes(name), value: bytes(value), lease: lease.id(), ..v1::LockRequest::default() };
         let lost = || {
-            ApiError::new(ErrorCode::NotFound, "the lease was not renewed in time, and may have ended")
-                .with_remedy("Grant a new one.")
+            ApiError::new(ErrorCode::NotFound, "the lease was not renewed in time and may have expired")
+                .with_remedy("Grant a new lease.")
         };
         loop {
             let left = || until.map_or(Duration::MAX, |until| until.saturating_duration_since(Instant::now()));
@@ -72,20 +74,22 @@ impl Client {
         }
     }
 
-    /// The keys that want a lock, oldest first: the first one holds it.
+    /// Returns the keys of a lock's contenders, oldest first. The first one holds the lock.
     ///
     /// # Errors
-    /// See [`Error`].
+    /// Returns an [`Error`] if the request fails.
     pub async fn holders(&self, name: impl AsRef<[u8]>) -> Result<v1::HoldersResponse, Error> {
         let request = v1::HoldersRequest { name: bytes(name), timeout_ms: 0 };
         call!(self.connection, Repeat::Read, locks.holders(request)).await
     }
 
-    /// Waits until the holder of a lock is another one than that with this token, and returns its key; `None`: nobody holds it. With the token 0
-    /// it waits for any holder.
+    /// Waits until the lock is no longer held with `token`. Returns the new holder's item, or `None` if the lock is
+    /// free.
+    ///
+    /// If `token` is 0, waits until any client holds the lock.
     ///
     /// # Errors
-    /// See [`Error`].
+    /// Returns an [`Error`] if the request fails.
     pub async fn next_holder(&self, name: impl AsRef<[u8]>, token: u64) -> Result<Option<v1::Item>, Error> {
         let mut watch = self.watch(crate::prefix([name.as_ref(), b"/"].concat())).await?;
         loop {
@@ -99,25 +103,26 @@ impl Client {
 }
 
 impl Lock {
-    /// The fencing token, which is larger than that of each holder before. A resource refuses a smaller one than it has seen.
+    /// Returns the fencing token, which is greater than that of every earlier holder. A protected resource should
+    /// reject tokens lower than the highest it has seen.
     pub fn token(&self) -> u64 {
         self.held.token
     }
 
-    /// Its key.
+    /// Returns the key that represents this lock holder.
     pub fn key(&self) -> &[u8] {
         &self.held.key
     }
 
-    /// A comparison that holds while the lock is held: it fences a transaction.
+    /// Returns a comparison that holds only while the lock is held. Use it to fence a transaction.
     pub fn is_held(&self) -> v1::Compare {
         compare::created(self.key(), self.token())
     }
 
-    /// Gives it to the next one. Returns whether it was held until now.
+    /// Releases the lock to the next waiter. Returns whether the lock was still held.
     ///
     /// # Errors
-    /// See [`Error`].
+    /// Returns an [`Error`] if the request fails.
     pub async fn release(self) -> Result<bool, Error> {
         Ok(self.client.txn().when(self.is_held()).delete(self.key()).await?.succeeded)
     }

@@ -1,4 +1,4 @@
-//! How a connection is made: with TLS or without, and with which credentials.
+//! Opens connections with the configured TLS settings and credentials.
 
 use crate::{Credentials, Error};
 use base64::Engine;
@@ -29,26 +29,26 @@ use tower::util::BoxService;
 
 type Connector = BoxService<Uri, TokioIo<Box<dyn Io>>, io::Error>;
 
-/// Beyond two round trips.
+/// Time to wait for the server to accept or reject the client certificate, in addition to two round trips.
 const VERDICT_WAIT: Duration = Duration::from_millis(500);
 
-/// Bytes in both directions.
+/// A bidirectional byte stream.
 pub trait Io: AsyncRead + AsyncWrite + Send + Unpin {}
 
 impl<S: AsyncRead + AsyncWrite + Send + Unpin> Io for S {}
 
-/// How connections are made. The default has neither TLS nor credentials.
+/// The TLS settings and credentials for connections. The default has neither.
 #[derive(Clone, Default)]
 pub struct Security {
     tls: Option<Arc<ClientConfig>>,
-    /// Whether a node with which TLS fails is asked without.
+    /// Whether to fall back to plaintext if the TLS handshake fails.
     may_be_plain: bool,
     authorization: Option<HeaderValue>,
-    /// An endpoint, and the socket that stands for it.
+    /// An endpoint and the Unix socket through which it is reached.
     socket: Option<Arc<(String, PathBuf)>>,
 }
 
-/// A gRPC connection. Its requests carry the credentials.
+/// A gRPC channel that adds the credentials to every request.
 #[derive(Clone)]
 pub struct Channel {
     inner: transport::Channel,
@@ -72,10 +72,10 @@ impl Service<Request<Body>> for Channel {
     }
 }
 
-/// Reads a PEM file.
+/// Reads a PEM file and returns its parsed and raw contents.
 ///
 /// # Errors
-/// Its name, and what is wrong with it.
+/// Returns an error that names the file if it cannot be read or parsed.
 pub fn read_pem_file(path: &Path) -> Result<(PemFile, Vec<u8>), Error> {
     let mut bytes = Vec::new();
     let read = File::open(path).and_then(|file| file.take(FILE_BYTES_MAX as u64 + 1).read_to_end(&mut bytes));
@@ -93,7 +93,7 @@ fn tls_of(credentials: &Credentials) -> Result<ClientConfig, Error> {
         let until_ms = own.certificate().map_err(|why| unfit(&why))?.expires_unix_s.saturating_mul(1_000);
         if until_ms < crate::millis(std::time::UNIX_EPOCH.elapsed().unwrap_or_default()) {
             return Err(unfit(&format_args!(
-                "has a certificate that expired at {}: maree-db-cli cert renew makes a new one",
+                "has a certificate that expired at {}: renew it with maree-db-cli cert renew",
                 crate::time::show(until_ms)
             )));
         }
@@ -117,19 +117,19 @@ fn authorization_of(credentials: &Credentials) -> Result<Option<HeaderValue>, Er
             format!("Basic {}", STANDARD.encode(format!("{user}:{password}")))
         }
         (None, Some(user), None) => {
-            return Err(Error::Other(format!("{user} has no password here: set MAREEDB_PASSWORD")));
+            return Err(Error::Other(format!("no password was provided for user {user}: set MAREEDB_PASSWORD")));
         }
         (Some(_), Some(_), _) => {
-            return Err(Error::Other("both a token and a user are given: one is wanted".into()));
+            return Err(Error::Other("both a token and a user were provided: use only one".into()));
         }
     };
     let mut value = HeaderValue::try_from(text)
-        .map_err(|_| Error::Other("the token has a line end or another control character in it".into()))?;
+        .map_err(|_| Error::Other("the token contains a line break or another control character".into()))?;
     value.set_sensitive(true);
     Ok(Some(value))
 }
 
-/// Connects to a socket whose path may have more than the 107 bytes of an address.
+/// Connects to a Unix socket, even if its path exceeds the 107-byte limit of a socket address.
 fn connect_unix(path: &Path) -> io::Result<std::os::unix::net::UnixStream> {
     let dir = File::open(path.parent().unwrap_or(path))?;
     let short = PathBuf::from(format!("/proc/self/fd/{}", dir.as_raw_fd()));
@@ -142,8 +142,11 @@ async fn connect_tcp(endpoint: &str) -> io::Result<TcpStream> {
     Ok(stream)
 }
 
-/// With TLS 1.3 a server refuses a client's certificate after the handshake, which a first request would see as a broken connection. So its next
-/// record is awaited: that alert, or a session ticket. A server may send neither.
+/// Performs the TLS handshake and waits for the server to accept the client certificate.
+///
+/// In TLS 1.3, a server rejects a client certificate only after the handshake, so the first request would just see a
+/// broken connection. This function therefore waits for the next record, either an alert or a session ticket. The wait
+/// is bounded, because a server may send neither.
 async fn handshake(
     config: &Arc<ClientConfig>,
     protocol: &[u8],
@@ -161,10 +164,10 @@ async fn handshake(
 }
 
 impl Security {
-    /// With TLS if there is a CA or a certificate.
+    /// Creates settings from `credentials`. TLS is enabled if they include a CA or a certificate.
     ///
     /// # Errors
-    /// A file cannot be used, or the credentials are not whole.
+    /// Returns an error if a file is unusable or the credentials are incomplete.
     pub fn new(credentials: &Credentials) -> Result<Security, Error> {
         if credentials.ca.is_some() || credentials.cert.is_some() {
             return Security::with_tls(credentials);
@@ -172,10 +175,10 @@ impl Security {
         Ok(Security { authorization: authorization_of(credentials)?, ..Security::default() })
     }
 
-    /// With TLS. Without a CA, those of this system are trusted.
+    /// Creates settings with TLS enabled. If `credentials` include no CA, the system's CAs are trusted.
     ///
     /// # Errors
-    /// As [`Security::new`].
+    /// Returns the same errors as [`Security::new`].
     pub fn with_tls(credentials: &Credentials) -> Result<Security, Error> {
         Ok(Security {
             tls: Some(Arc::new(tls_of(credentials)?)),
@@ -184,33 +187,35 @@ impl Security {
         })
     }
 
-    /// The same, which asks a node without TLS if that fails. For a cluster on its way to TLS.
+    /// Enables a fallback to plaintext if the TLS handshake fails. This is meant for clusters that are migrating to
+    /// TLS.
     #[must_use]
     pub fn or_plain(self) -> Security {
         Security { may_be_plain: true, ..self }
     }
 
-    /// The same, which reaches this endpoint through a node's `admin.sock`, if that can be opened now.
+    /// Routes connections to `endpoint` through a node's `admin.sock`, provided that the socket can be opened now.
     #[must_use]
     pub fn through_socket(self, endpoint: &str, path: PathBuf) -> Security {
         let socket = connect_unix(&path).is_ok().then(|| Arc::new((endpoint.to_owned(), path)));
         Security { socket, ..self }
     }
 
-    /// Whether an endpoint is reached through a socket.
+    /// Returns whether an endpoint is reached through a Unix socket.
     pub fn has_socket(&self) -> bool {
         self.socket.is_some()
     }
 
-    /// The header `authorization`.
+    /// Returns the value of the `authorization` header, if any.
     pub fn authorization(&self) -> Option<&HeaderValue> {
         self.authorization.as_ref()
     }
 
-    /// Connects to `HOST:PORT`, for a protocol as ALPN names it.
+    /// Opens a stream to `endpoint` (`HOST:PORT`) for the given ALPN protocol.
     ///
     /// # Errors
-    /// Of the network, of TLS; or credentials would leave this machine unencrypted.
+    /// Returns an error if connecting or the TLS handshake fails, or if credentials would leave this machine
+    /// unencrypted.
     pub async fn open(&self, endpoint: &str, protocol: &[u8]) -> io::Result<Box<dyn Io>> {
         if let Some((_, path)) = self.socket.as_deref().filter(|(own, _)| own == endpoint) {
             let stream = connect_unix(path)?;
@@ -232,15 +237,15 @@ impl Security {
         }
         let (own, other) = (stream.local_addr()?.ip(), stream.peer_addr()?.ip());
         if self.authorization.is_some() && own != other && !other.to_canonical().is_loopback() {
-            return Err(io::Error::other(format!("{TLS_FAILS}credentials are not sent to another machine without it")));
+            return Err(io::Error::other(format!("{TLS_FAILS}credentials are not sent to another machine over an unencrypted connection")));
         }
         Ok(Box::new(stream))
     }
 
-    /// A channel to `HOST:PORT`, which connects when it is used. `tune` sets its limits.
+    /// Creates a channel to `endpoint` (`HOST:PORT`) that connects on first use. `tune` configures its limits.
     ///
     /// # Errors
-    /// The endpoint is malformed.
+    /// Returns an error if the endpoint is malformed.
     pub fn channel(
         &self,
         endpoint: &str,
@@ -250,10 +255,10 @@ impl Security {
         Ok(self.wrap(tuned.connect_with_connector_lazy(connector)))
     }
 
-    /// The same, connected.
+    /// Creates a channel like [`Security::channel`] and connects it immediately.
     ///
     /// # Errors
-    /// As [`Security::open`].
+    /// Fails for the same reasons as [`Security::open`].
     pub async fn connect(
         &self,
         endpoint: &str,
@@ -285,5 +290,5 @@ impl Security {
     }
 }
 
-/// How the reason begins for which a connection has failed, if that is TLS.
+/// The prefix of a connection failure's reason when TLS is the cause.
 pub const TLS_FAILS: &str = "TLS: ";

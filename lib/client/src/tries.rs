@@ -1,49 +1,49 @@
-//! The attempts at one request: decides whether to send it again, and which failure to report in the end.
+//! Tracks the attempts of one request, and decides whether to retry and which error to report.
 
 use crate::Error;
 use mareedb_api::{ApiError, ErrorCode};
 
-/// Whether a request may be sent again when it was not answered.
+/// The retry policy for a request that received no response.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Repeat<'a> {
-    /// It is a read: it may be sent again, and its outcome does not matter.
+    /// A read, which has no effect and can always be retried.
     Read,
-    /// It changes something, and does no harm if it takes effect twice.
+    /// A write that is safe to execute more than once.
     Harmless,
-    /// It is a write with this idempotency key, which takes effect once.
+    /// A write with this idempotency key, which takes effect at most once.
     Keyed(&'a str),
-    /// Not if a node may have got it: it would take effect again.
+    /// A request that must not be retried once a node may have received it, because it would take effect again.
     Never,
 }
 
 impl Repeat<'_> {
-    /// Whether it may be sent again at all.
+    /// Returns whether the request may be retried.
     pub fn allowed(self) -> bool {
         self != Repeat::Never
     }
 }
 
-/// The attempts so far.
+/// The attempts made so far for one request.
 pub(crate) struct Tries<'a> {
     repeat: Repeat<'a>,
-    /// Endpoints that gave no answer, with the reason.
+    /// Endpoints that did not respond, each with the reason.
     unanswered: Vec<(String, String)>,
-    /// The last error that a node answered with.
+    /// The last error that a node returned.
     error: Option<ApiError>,
-    /// Another failure, which ends the attempts.
+    /// Any other failure, which stops the retries.
     other: Option<Error>,
-    /// Whether an attempt without an answer may have taken effect, or still may.
+    /// Whether an attempt with an unknown outcome may have taken effect, or may still do so.
     may_take_effect: bool,
     refused_in_a_row: usize,
 }
 
 impl<'a> Tries<'a> {
-    /// Without any attempt.
+    /// Creates an empty record of attempts.
     pub fn new(repeat: Repeat<'a>) -> Tries<'a> {
         Tries { repeat, unanswered: Vec::new(), error: None, other: None, may_take_effect: false, refused_in_a_row: 0 }
     }
 
-    /// Records that an endpoint could not be connected. Returns how often that has happened in a row.
+    /// Records a failure to connect. Returns the number of consecutive connection failures.
     pub fn refused(&mut self, endpoint: &str, why: String) -> usize {
         self.no_answer(endpoint.to_owned(), why);
         self.refused_in_a_row += 1;
@@ -57,7 +57,8 @@ impl<'a> Tries<'a> {
         }
     }
 
-    /// Records an attempt that failed after it was sent. `more`: not all endpoints were tried yet. Returns whether to go on.
+    /// Records an attempt that failed after it was sent, and returns whether to retry. `more` indicates that endpoints
+    /// remain to be tried.
     pub fn record_failure(&mut self, failure: Error, more: bool) -> bool {
         self.refused_in_a_row = 0;
         match failure {
@@ -82,16 +83,17 @@ impl<'a> Tries<'a> {
         }
     }
 
-    /// Whether a write with an idempotency key may have taken effect.
+    /// Returns whether a write with an idempotency key may have taken effect.
     pub fn rests_on_key(&self) -> bool {
         self.may_take_effect && matches!(self.repeat, Repeat::Keyed(_))
     }
 
-    /// The failure to report after the last attempt.
+    /// Returns the error to report after the last attempt.
     pub fn into_failure(self) -> Error {
         let unknown = self.may_take_effect && self.repeat != Repeat::Read;
         match self.error {
-            // An earlier attempt may still take effect: a later one's error is the outcome only if that is kept with the idempotency key.
+            // If an earlier attempt may still take effect, a later error is final only if it is stored with the
+            // idempotency key.
             Some(error) if !unknown || is_outcome(self.repeat, error.code) => {
                 if error.code == ErrorCode::OutcomeUnknown {
                     let why = (String::from("a node"), error.message);
@@ -105,10 +107,10 @@ impl<'a> Tries<'a> {
     }
 }
 
-/// Whether an error is the final outcome of the request, whichever attempt it answers.
+/// Returns whether an error is the final outcome of the request, regardless of which attempt received it.
 fn is_outcome(repeat: Repeat<'_>, code: ErrorCode) -> bool {
     match code {
-        // Without a key an earlier attempt may find the condition true.
+        // Without an idempotency key, an earlier attempt may still satisfy the condition.
         ErrorCode::PreconditionFailed => matches!(repeat, Repeat::Keyed(_)),
         code => matches!(code, ErrorCode::IdempotencyKeyReused | ErrorCode::NotFound),
     }
@@ -128,11 +130,11 @@ fn unknown_outcome(repeat: Repeat<'_>, unanswered: &[(String, String)], error: O
     let (error, idempotency_key) = match repeat {
         Repeat::Keyed(key) => (error, Some(key.to_owned())),
         Repeat::Harmless => {
-            let remedy = "See whether enough nodes are up (maree-db-cli cluster status). The command can be repeated.";
+            let remedy = "Run maree-db-cli cluster status to check that enough nodes are up. The command is safe to retry.";
             (error.with_remedy(remedy), None)
         }
         Repeat::Read | Repeat::Never => {
-            let remedy = "See who leads (maree-db-cli cluster status) before you ask again.";
+            let remedy = "Run maree-db-cli cluster status to check which node is the leader before you retry.";
             (error.with_remedy(remedy), None)
         }
     };
@@ -144,14 +146,14 @@ mod tests {
     use super::*;
 
     fn lost() -> Error {
-        Error::NoConnection(vec![("n1:7001".into(), "no answer within 10 ms".into())])
+        Error::NoConnection(vec![("n1:7001".into(), "no response within 10 ms".into())])
     }
 
     fn answered_with(code: ErrorCode) -> Error {
         ApiError::new(code, "as the node says").into()
     }
 
-    /// The error code that is reported after these attempts; `None`: that no node answered.
+    /// Returns the error code reported after these attempts, or `None` for a connection error.
     fn reported_code(repeat: Repeat<'_>, tries: Vec<Error>) -> Option<ErrorCode> {
         let mut all = Tries::new(repeat);
         for failure in tries {
@@ -178,17 +180,17 @@ mod tests {
         let unknown = Some(ErrorCode::OutcomeUnknown);
         for code in [ErrorCode::NoQuorum, ErrorCode::NotReady, ErrorCode::Overloaded, ErrorCode::QuotaExceeded] {
             let alone = reported_code(Repeat::Keyed("k"), vec![answered_with(code)]);
-            assert_eq!(alone, Some(code), "it was the only one");
+            assert_eq!(alone, Some(code), "the error of a single attempt is final");
             let after = reported_code(Repeat::Keyed("k"), vec![lost(), answered_with(code)]);
             assert_eq!(after, unknown, "{code}");
         }
-        // The key stands for one outcome, whichever try had it.
+        // An idempotency key has one outcome, whichever attempt produced it.
         for code in [ErrorCode::PreconditionFailed, ErrorCode::IdempotencyKeyReused] {
             let after = reported_code(Repeat::Keyed("k"), vec![lost(), answered_with(code)]);
             assert_eq!(after, Some(code));
         }
         let tries = vec![lost(), answered_with(ErrorCode::PreconditionFailed)];
-        assert_eq!(reported_code(Repeat::Harmless, tries), unknown, "the first one may still get the lock");
+        assert_eq!(reported_code(Repeat::Harmless, tries), unknown, "the first attempt may still acquire the lock");
         let nothing_sent = Tries::new(Repeat::Keyed("k")).into_failure();
         assert!(matches!(nothing_sent, Error::NoConnection(_)));
     }
@@ -214,7 +216,7 @@ mod tests {
             let mut tries = Tries::new(Repeat::Never);
             assert!(!tries.record_failure(failure, true));
             let Error::OutcomeUnknown { error, .. } = tries.into_failure() else {
-                panic!("not an answer");
+                panic!("expected an unknown outcome");
             };
             assert_eq!(error.code, ErrorCode::OutcomeUnknown);
             assert!(error.remedy.contains("cluster status"), "{error:?}");

@@ -1,4 +1,4 @@
-//! A watch that goes on at another node, from the last whole revision that it has got.
+//! Watches that fail over to another node and resume from the last complete revision.
 
 use crate::connection::{SharedChannel, jitter};
 use crate::{Client, Connection, Error, List, Repeat, v1};
@@ -7,65 +7,65 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout_at};
 use tonic::Streaming;
 
-/// What a node takes for `progress_ms` 0.
+/// The progress interval that a node uses if `progress_ms` is 0.
 const PROGRESS: Duration = Duration::from_secs(10);
-/// A node whose progress is so late is left.
+/// Grace period for an overdue progress notification, after which the watch switches nodes.
 const PROGRESS_LATE: Duration = Duration::from_secs(5);
-/// So long a node that is not up to date may tell what it has, before the next one is asked.
+/// Time for which the watch keeps reading from a stale node before it switches to the next.
 const STALE_STAY: Duration = Duration::from_secs(1);
-/// The pause before a stream that has ended is opened anew.
+/// Delay before a closed stream is reopened.
 const PAUSE: Duration = Duration::from_millis(20);
 
-/// What a watch tells.
+/// An event from a watch.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Event {
-    /// All wanted changes of one revision, in key order.
+    /// All matching changes of one revision, in key order.
     Changes {
         /// The revision.
         revision: u64,
-        /// One at least.
+        /// The changes; never empty.
         changes: Vec<v1::Change>,
     },
-    /// No other change up to this revision is wanted.
+    /// All matching changes up to this revision have been delivered.
     Progress(u64),
-    /// No node that is up to date answers: changes may come late. The watch goes on trying, and misses none.
+    /// No up-to-date node is responding, so changes may be delayed. The watch keeps retrying and misses no change.
     Interrupted(String),
 }
 
 struct Stream {
     messages: Streaming<v1::WatchResponse>,
     _channel: SharedChannel,
-    /// Index of its endpoint.
+    /// Index of the stream's endpoint.
     at: usize,
-    /// When it is given up without a message.
+    /// Time at which the stream is abandoned if no message arrives.
     until: Instant,
     is_stale: bool,
 }
 
-/// A watch. It ends when it is dropped.
+/// A stream of changes to a set of keys. Dropping it cancels the watch.
 pub struct Watch {
     connection: Connection,
-    /// With the revision and cluster to go on from.
+    /// The request, updated with the revision and cluster id to resume from.
     request: v1::WatchRequest,
     stream: Option<Stream>,
-    /// The first changes of a revision that takes several messages.
+    /// Buffered changes of a revision that spans several messages.
     parts: Vec<v1::Change>,
     ready: VecDeque<Event>,
 }
 
 impl Client {
-    /// Watches some keys from now on.
+    /// Watches `range` for changes from now on.
     ///
     /// # Errors
-    /// See [`Error`].
+    /// Returns an [`Error`] if the request fails.
     pub async fn watch(&self, range: v1::KeyRange) -> Result<Watch, Error> {
         self.watch_by(v1::WatchRequest { ranges: vec![range], ..v1::WatchRequest::default() }).await
     }
 
-    /// Watches in any way: several ranges, from a revision, with previous items.
+    /// Starts a watch with custom options, such as several ranges, a start revision or previous items.
     ///
     /// # Errors
-    /// See [`Error`]; `REVISION_COMPACTED` if the revision is no longer kept.
+    /// Returns `REVISION_COMPACTED` if the revision is no longer retained, or another [`Error`] if the request fails.
     pub async fn watch_by(&self, request: v1::WatchRequest) -> Result<Watch, Error> {
         let mut watch = Watch {
             connection: self.connection.clone(),
@@ -78,12 +78,13 @@ impl Client {
         Ok(watch)
     }
 
-    /// Reads a range, and watches it from there: nothing is missed, and nothing comes twice.
+    /// Reads `range` and watches it from the same revision, so that no change is missed or duplicated.
     ///
     /// # Errors
-    /// See [`Error`].
+    /// Returns an [`Error`] if the request fails.
     pub async fn list_and_watch(&self, range: v1::KeyRange) -> Result<(List, Watch), Error> {
-        // First, since the list then has a revision of the cluster that this names, and one that can be watched from.
+        // Start the watch first, so that the list's revision belongs to the watched cluster and is a valid starting
+        // point.
         let watch = self.watch(range.clone()).await?;
         let request = v1::RangeRequest { revision: watch.revision(), ..crate::kv::range_request(&range)? };
         Ok((self.list_by(request).await?, watch))
@@ -91,7 +92,7 @@ impl Client {
 }
 
 impl Watch {
-    /// The revision up to which all changes have been returned.
+    /// Returns the revision up to which all changes have been delivered.
     pub fn revision(&self) -> u64 {
         let next = self.ready.iter().find_map(|event| match event {
             Event::Changes { revision, .. } => Some(revision - 1),
@@ -100,7 +101,7 @@ impl Watch {
         next.unwrap_or(self.request.from_revision)
     }
 
-    /// The cluster whose revisions these are.
+    /// Returns the id of the cluster that the revisions belong to.
     pub fn cluster_id(&self) -> &str {
         &self.request.cluster_id
     }
@@ -113,7 +114,7 @@ impl Watch {
                 let first = messages
                     .message()
                     .await?
-                    .ok_or_else(|| tonic::Status::unavailable("the watch has ended at once"))?;
+                    .ok_or_else(|| tonic::Status::unavailable("the watch stream closed before its first message"))?;
                 Ok((first, messages))
             }
         });
@@ -156,10 +157,11 @@ impl Watch {
         }
     }
 
-    /// Waits for the next event. The future may be dropped at any moment: nothing is lost.
+    /// Waits for the next event. This method is cancel safe: dropping the future loses no event.
     ///
     /// # Errors
-    /// The watch cannot go on. After `REVISION_COMPACTED` list the keys anew, and watch from there.
+    /// Returns an error if the watch cannot continue. After `REVISION_COMPACTED`, list the keys again and start a new
+    /// watch from that revision.
     pub async fn next(&mut self) -> Result<Event, Error> {
         loop {
             if let Some(event) = self.ready.pop_front() {
@@ -183,7 +185,7 @@ impl Watch {
                 Ok(Err(status)) => {
                     let error =
                         Error::from_status(self.connection.endpoints().nth(stream.at).unwrap_or_default(), &status);
-                    // A stream that breaks may have any code of gRPC.
+                    // A broken stream can report any gRPC code, so only API errors are treated as permanent.
                     if matches!(&error, Error::Api(_)) && !error.is_temporary() {
                         self.stream = None;
                         return Err(error);
@@ -196,10 +198,10 @@ impl Watch {
         }
     }
 
-    /// Waits for the changes of the next revision that has any.
+    /// Waits for the next revision with matching changes and returns them.
     ///
     /// # Errors
-    /// As [`Watch::next`].
+    /// Returns the same errors as [`Watch::next`].
     pub async fn changes(&mut self) -> Result<Vec<v1::Change>, Error> {
         loop {
             if let Event::Changes { changes, .. } = self.next().await? {

@@ -1,4 +1,4 @@
-//! Finds out before a restore whether the cluster would take a backup.
+//! Checks before a restore whether the cluster would accept a backup.
 
 use super::{Counts, FileError, Users, open};
 use crate::{Client, Error, ErrorCode, Repeat, call, v1};
@@ -6,17 +6,17 @@ use prost::Message;
 use std::path::Path;
 use v1::backup_record::Record;
 
-/// What a cluster has to know of a backup that is whole.
+/// The properties of a verified backup that determine whether a cluster can accept it.
 #[derive(Clone, Debug)]
 pub struct Inspected {
-    /// With the exact bytes of keys and values.
+    /// The backup's metadata, with the exact total size of its keys and values.
     moment: v1::BackupMoment,
-    /// The records with the longest key, the longest value and the most bytes, each with that length.
+    /// The records with the longest key, the longest value and the largest encoding, each with that length.
     largest: [Option<(usize, v1::BackupRecord)>; 3],
 }
 
 impl Inspected {
-    /// The lowest settings with which a cluster accepts this backup, by name.
+    /// Returns the name and minimum value of each setting that a cluster needs to accept this backup.
     pub fn required_settings(&self) -> [(&'static str, u64); 4] {
         let [key, value, record] = self.largest.each_ref().map(|it| it.as_ref().map_or(0, |(bytes, _)| *bytes as u64));
         [
@@ -28,10 +28,10 @@ impl Inspected {
     }
 }
 
-/// Reads all of a backup, as [`super::verify`] does.
+/// Verifies a backup like [`super::verify`] and collects the input for [`Client::check_restore`].
 ///
 /// # Errors
-/// See [`FileError`].
+/// Returns a [`FileError`] if the backup cannot be read, decrypted or validated.
 pub fn inspect(
     path: &Path,
     secret: Option<&[u8]>,
@@ -54,11 +54,13 @@ pub fn inspect(
 }
 
 impl Client {
-    /// Asks whether a backup fits the cluster's limits and quota, and changes nothing. Returns whether a restore would leave out the users of
-    /// the backup, because the cluster has its own. Nodes of release 0.2.0 check only the limits.
+    /// Checks that a backup fits the cluster's limits and quota, without changing anything.
+    ///
+    /// Returns whether a restore would skip the backup's users because the cluster has its own. Nodes of release 0.2.0
+    /// check only the limits.
     ///
     /// # Errors
-    /// See [`Error`].
+    /// Returns an [`Error`] if the cluster would reject the backup or the request fails.
     pub async fn check_restore(&self, backup: &Inspected, users: Users) -> Result<bool, Error> {
         let policy = if users == Users::Restore { backup.moment.policy.clone() } else { bytes::Bytes::new() };
         let check = async |policy, largest: Option<&v1::BackupRecord>| {

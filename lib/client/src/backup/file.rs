@@ -1,4 +1,5 @@
-//! The file of a backup (docs/formats/backup.md): a head, then frames. The first frame has the moment, the last one counts and a SHA-256.
+//! The backup file format (docs/formats/backup.md): a header followed by frames. The first frame holds the backup's
+//! metadata, and the last holds record counts and a SHA-256 digest.
 
 use crate::connection::random;
 use crate::v1;
@@ -11,63 +12,63 @@ use std::num::NonZeroU32;
 
 const MAGIC: &[u8; 8] = b"MAREEBAK";
 const VERSION: u32 = 1;
-/// Magic, version, rounds of the key derivation (0: not encrypted), salt, CRC-32C.
+/// Size of the header: magic, version, key derivation rounds (0 if unencrypted), salt and CRC-32C.
 const HEAD_BYTES: usize = 8 + 4 + 4 + 16 + 4;
-/// Rounds of PBKDF2, since a key may be a passphrase.
+/// Number of PBKDF2 rounds. The secret is stretched because it may be a passphrase.
 const ROUNDS: u32 = if cfg!(test) { 2 } else { 600_000 };
-/// The most that a file may ask for.
+/// Maximum number of PBKDF2 rounds that a file may specify.
 const ROUNDS_MAX: u32 = if cfg!(any(test, fuzzing)) { 16 } else { 10_000_000 };
-/// The longest frame: a page, or the largest value.
+/// Maximum frame size, which must fit a page or the largest value.
 const FRAME_BYTES_MAX: usize = 16 << 20;
 const MOMENT: u8 = 1;
 const PAGE: u8 = 2;
 const END: u8 = 3;
 
-/// Why a file is no whole backup.
+/// An error in reading or writing a backup file.
 #[derive(Debug, thiserror::Error)]
 pub enum FileError {
-    /// It cannot be read or written.
+    /// The file cannot be read or written.
     #[error("{0}")]
     Io(#[from] io::Error),
-    /// It is something else; what, if that is known.
-    #[error("it is no backup of Maree-DB{0}")]
+    /// The file is not a backup. Contains a hint about its actual type, if recognised.
+    #[error("not a Maree-DB backup{0}")]
     Foreign(&'static str),
-    /// It has this version.
-    #[error("it is a backup of format {0}, and this version reads format {VERSION}")]
+    /// The file uses the given format version, which is newer than this release supports.
+    #[error("the backup uses format {0}, but this version supports only format {VERSION}")]
     Newer(u32),
-    /// It ends after so many bytes.
-    #[error("it is cut short: it ends after {0} bytes, without its last frame")]
+    /// The file is truncated after the given number of bytes.
+    #[error("the backup is truncated: it ends after {0} bytes, without its final frame")]
     CutShort(u64),
-    /// It is not as it was written from this byte on.
-    #[error("it is damaged or edited at byte {0}: {1}")]
+    /// The file is corrupt or was modified. Contains the byte offset and the reason.
+    #[error("the backup is damaged or edited at byte {0}: {1}")]
     Damaged(u64, &'static str),
-    /// No key is given.
-    #[error("it is encrypted, and no key is given")]
+    /// The backup is encrypted, but no key was provided.
+    #[error("the backup is encrypted, but no key was provided")]
     NeedsKey,
-    /// Another key is given.
-    #[error("the key is not the one that it was encrypted with")]
+    /// The provided key does not decrypt the backup.
+    #[error("the backup was encrypted with a different key")]
     WrongKey,
-    /// A key is given, and it has none: so anybody may have made it.
-    #[error("a key is given, and it is not encrypted")]
+    /// A key was provided, but the backup is not encrypted, so its origin cannot be authenticated.
+    #[error("a key was provided, but the backup is not encrypted")]
     NotEncrypted,
 }
 
-/// What a backup has, or has so far.
+/// Totals for a backup, or for the part processed so far.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Counts {
-    /// Records of any kind.
+    /// Number of records of all kinds.
     pub records: u64,
-    /// Keys.
+    /// Number of keys.
     pub keys: u64,
-    /// Leases.
+    /// Number of leases.
     pub leases: u64,
-    /// Bytes of keys and values.
+    /// Total size of the keys and values.
     pub data_bytes: u64,
-    /// Bytes of the file.
+    /// Size of the file.
     pub file_bytes: u64,
 }
 
-/// What the frames so far add up to.
+/// The encryption state, running hash and totals of the frames processed so far.
 #[derive(Clone)]
 struct Sums {
     head: [u8; HEAD_BYTES],
@@ -90,7 +91,7 @@ impl Sums {
             (Some(rounds), Some(secret)) => {
                 let mut key = [0; 32];
                 pbkdf2::derive(pbkdf2::PBKDF2_HMAC_SHA256, rounds, &head[16..32], secret, &mut key);
-                Some(LessSafeKey::new(UnboundKey::new(&CHACHA20_POLY1305, &key).expect("it has 32 bytes")))
+                Some(LessSafeKey::new(UnboundKey::new(&CHACHA20_POLY1305, &key).expect("the derived key is 32 bytes long")))
             }
         };
         let mut sums =
@@ -119,12 +120,12 @@ impl Sums {
         }
     }
 
-    /// Binds an encrypted frame to its file and its place.
+    /// Returns the associated data that binds an encrypted frame to its file and position.
     fn aad(&self) -> Aad<Vec<u8>> {
         Aad::from([&self.head[..], &self.frames.to_le_bytes()].concat())
     }
 
-    /// The content of the last frame.
+    /// Returns the payload of the final frame.
     fn end(&self) -> Vec<u8> {
         [&self.counts.records.to_le_bytes(), &self.counts.keys.to_le_bytes(), self.hash.clone().finish().as_ref()]
             .concat()
@@ -138,16 +139,16 @@ pub struct Writer<W> {
 }
 
 impl<W: Write> Writer<W> {
-    /// Writes the head and the moment. With a secret the backup is encrypted.
+    /// Starts a backup by writing its header and metadata. The backup is encrypted if `secret` is set.
     ///
     /// # Errors
-    /// It cannot be written.
+    /// Returns an error if the output cannot be written.
     pub fn new(mut out: W, moment: &v1::BackupMoment, secret: Option<&[u8]>) -> Result<Writer<W>, FileError> {
         let (rounds, salt) = (secret.map_or(0, |_| ROUNDS), random::<16>().map_err(io::Error::other)?);
         let mut head = [&MAGIC[..], &VERSION.to_le_bytes(), &rounds.to_le_bytes(), &salt].concat();
         head.extend(crc32c::crc32c(&head).to_le_bytes());
         out.write_all(&head)?;
-        let mut writer = Writer { out, sums: Sums::new(head.try_into().expect("the head's bytes"), rounds, secret)? };
+        let mut writer = Writer { out, sums: Sums::new(head.try_into().expect("the header has a fixed size"), rounds, secret)? };
         writer.frame(MOMENT, moment.encode_to_vec())?;
         Ok(writer)
     }
@@ -155,11 +156,11 @@ impl<W: Write> Writer<W> {
     fn frame(&mut self, kind: u8, mut payload: Vec<u8>) -> Result<(), FileError> {
         payload.push(kind);
         if let Some(key) = &self.sums.key {
-            // Random, since a backup that is resumed writes a frame of this number again.
+            // The nonce is random, because a resumed backup reuses frame numbers.
             let nonce = random::<NONCE_LEN>().map_err(io::Error::other)?;
             let sealed =
                 key.seal_in_place_append_tag(Nonce::assume_unique_for_key(nonce), self.sums.aad(), &mut payload);
-            sealed.map_err(|_| io::Error::other("a frame cannot be encrypted"))?;
+            sealed.map_err(|_| io::Error::other("cannot encrypt a backup frame"))?;
             payload.extend(nonce);
         }
         let len = u32::try_from(payload.len()).map_err(io::Error::other)?.to_le_bytes();
@@ -171,68 +172,68 @@ impl<W: Write> Writer<W> {
         Ok(())
     }
 
-    /// Adds a page.
+    /// Appends a page.
     ///
     /// # Errors
-    /// It cannot be written.
+    /// Returns an error if the output cannot be written.
     pub fn page(&mut self, page: &v1::BackupPage) -> Result<(), FileError> {
-        // With room for kind, tag and nonce.
+        // Reserve space for the frame kind, tag and nonce.
         let mut payload = Vec::with_capacity(page.encoded_len() + 32);
         page.encode(&mut payload).map_err(io::Error::other)?;
         self.sums.count(page);
         self.frame(PAGE, payload)
     }
 
-    /// What it has so far.
+    /// Returns the totals written so far.
     pub fn counts(&self) -> Counts {
         self.sums.counts
     }
 
-    /// Writes the last frame.
+    /// Writes the final frame and returns the output and the totals.
     ///
     /// # Errors
-    /// It cannot be written.
+    /// Returns an error if the output cannot be written.
     pub fn finish(mut self) -> Result<(W, Counts), FileError> {
         self.frame(END, self.sums.end())?;
         Ok((self.out, self.sums.counts))
     }
 }
 
-/// Reads a backup, and checks all of it on the way.
+/// Reads a backup and verifies it as it goes.
 pub struct Reader<R> {
     input: R,
     sums: Sums,
-    /// The moment that it shows.
+    /// The point in time that the backup captures.
     pub moment: v1::BackupMoment,
 }
 
-/// Reads so many bytes, or what is left.
+/// Reads `bytes` bytes, or fewer at the end of the input.
 fn read_upto(input: &mut impl Read, bytes: usize) -> io::Result<Vec<u8>> {
     let mut read = Vec::with_capacity(bytes.min(2 << 20));
     input.take(bytes as u64).read_to_end(&mut read)?;
     Ok(read)
 }
 
-/// What a file with this beginning may be.
+/// Guesses the type of a file from its first bytes and returns a hint to append to the error message.
 fn guess(head: &[u8]) -> &'static str {
     match head {
-        [] => ": it is empty",
+        [] => ": the file is empty",
         [0x1f, 0x8b, ..] | [0x28, 0xb5, 0x2f, 0xfd, ..] | [b'P', b'K', ..] | [0xfd, b'7', b'z', ..] => {
-            ": it is compressed; unpack it first"
+            ": the file is compressed; decompress it first"
         }
         _ if head.get(16..20) == Some(&[0xed, 0xda, 0x0c, 0xed]) => {
-            ": it is a snapshot of etcd; start an etcd from it, and run maree-db-cli import --etcd URL"
+            ": the file is an etcd snapshot; start etcd from it, then run maree-db-cli import --etcd URL"
         }
-        [b'{' | 0xef, ..] | [b'k', b'e', b'y', ..] => ": it may be an export, which maree-db-cli import reads",
+        [b'{' | 0xef, ..] | [b'k', b'e', b'y', ..] => ": the file may be an export; load it with maree-db-cli import",
         _ => "",
     }
 }
 
 impl<R: Read> Reader<R> {
-    /// Reads the head and the moment.
+    /// Opens a backup by reading its header and metadata.
     ///
     /// # Errors
-    /// See [`FileError`].
+    /// Returns a [`FileError`] if the backup cannot be read, decrypted or validated.
     pub fn new(mut input: R, secret: Option<&[u8]>) -> Result<Reader<R>, FileError> {
         let head = read_upto(&mut input, HEAD_BYTES)?;
         if head.is_empty() || !head.iter().zip(MAGIC).all(|(found, wanted)| found == wanted) {
@@ -244,16 +245,16 @@ impl<R: Read> Reader<R> {
             return Err(FileError::Newer(number(8)));
         }
         if number(32) != crc32c::crc32c(&head[..32]) || number(8) != VERSION || number(12) > ROUNDS_MAX {
-            return Err(FileError::Damaged(0, "its head is wrong"));
+            return Err(FileError::Damaged(0, "invalid header"));
         }
         let mut reader =
             Reader { input, sums: Sums::new(head, number(12), secret)?, moment: v1::BackupMoment::default() };
         let (frame, sums) = reader.frame()?;
         reader.moment = match frame {
             (MOMENT, moment) => {
-                v1::BackupMoment::decode(moment).map_err(|_| reader.damaged("its moment cannot be read"))?
+                v1::BackupMoment::decode(moment).map_err(|_| reader.damaged("cannot decode the metadata frame"))?
             }
-            _ => return Err(reader.damaged("it does not begin with its moment")),
+            _ => return Err(reader.damaged("the metadata frame is missing")),
         };
         reader.sums = sums;
         Ok(reader)
@@ -263,7 +264,7 @@ impl<R: Read> Reader<R> {
         FileError::Damaged(self.sums.counts.file_bytes, what)
     }
 
-    /// The next frame's kind and content, and the sums with it.
+    /// Reads the next frame. Returns its kind and payload, and the state updated to include it.
     fn frame(&mut self) -> Result<((u8, Bytes), Sums), FileError> {
         let cut_short = |more: usize| FileError::CutShort(self.sums.counts.file_bytes + more as u64);
         let head = read_upto(&mut self.input, 8)?;
@@ -272,14 +273,14 @@ impl<R: Read> Reader<R> {
         };
         let bytes = u32::from_le_bytes(*len) as usize;
         if bytes > FRAME_BYTES_MAX {
-            return Err(self.damaged("a frame is longer than any can be"));
+            return Err(self.damaged("a frame exceeds the maximum size"));
         }
         let mut payload = read_upto(&mut self.input, bytes)?;
         if payload.len() < bytes {
             return Err(cut_short(head.len() + payload.len()));
         }
         if frame_sum(*len, &payload) != sum {
-            return Err(self.damaged("the checksum of a frame is wrong"));
+            return Err(self.damaged("frame checksum mismatch"));
         }
         let mut sums = self.sums.clone();
         sums.add(&head);
@@ -293,21 +294,21 @@ impl<R: Read> Reader<R> {
             match opened {
                 Some(bytes) => payload.truncate(bytes),
                 None if self.sums.frames == 0 => return Err(FileError::WrongKey),
-                None => return Err(self.damaged("a frame is not the one that was encrypted there")),
+                None => return Err(self.damaged("an encrypted frame failed authentication")),
             }
         }
         let kind = payload.pop().ok_or_else(|| self.damaged("a frame is empty"))?;
         Ok(((kind, payload.into()), sums))
     }
 
-    /// The next page; `None`: the backup is whole, and all of it is as it was written.
+    /// Returns the next page, or `None` once the whole backup has been read and verified.
     ///
     /// # Errors
-    /// See [`FileError`].
+    /// Returns a [`FileError`] if the backup cannot be read, decrypted or validated.
     pub fn page(&mut self) -> Result<Option<v1::BackupPage>, FileError> {
         match self.frame()? {
             ((PAGE, page), mut sums) => {
-                let page = v1::BackupPage::decode(page).map_err(|_| self.damaged("a page cannot be read"))?;
+                let page = v1::BackupPage::decode(page).map_err(|_| self.damaged("cannot decode a page"))?;
                 sums.count(&page);
                 self.sums = sums;
                 Ok(Some(page))
@@ -316,20 +317,20 @@ impl<R: Read> Reader<R> {
                 self.sums = sums;
                 match read_upto(&mut self.input, 1)?[..] {
                     [] => Ok(None),
-                    _ => Err(self.damaged("something follows its last frame")),
+                    _ => Err(self.damaged("unexpected data after the final frame")),
                 }
             }
-            ((END, _), _) => Err(self.damaged("counts and SHA-256 at its end are not those of the frames before")),
-            _ => Err(self.damaged("a frame is of no known kind")),
+            ((END, _), _) => Err(self.damaged("the counts or SHA-256 in the final frame do not match the contents")),
+            _ => Err(self.damaged("unknown frame type")),
         }
     }
 
-    /// What the pages so far have.
+    /// Returns the totals read so far.
     pub fn counts(&self) -> Counts {
         self.sums.counts
     }
 
-    /// A writer that goes on after the last page that was read. `out` has to end there.
+    /// Converts the reader into a writer that appends after the last page read. `out` must end at that position.
     pub fn into_writer<W>(self, out: W) -> Writer<W> {
         Writer { out, sums: self.sums }
     }
@@ -345,7 +346,7 @@ mod tests {
         v1::BackupPage { records: vec![record], next: Some(vec![number].into()) }
     }
 
-    /// A backup of two pages, and where each of its frames but the last ends.
+    /// Returns a backup of two pages and the end offset of each frame except the last.
     fn backup(secret: Option<&[u8]>) -> (Vec<u8>, Vec<usize>) {
         let mut writer = Writer::new(Vec::new(), &v1::BackupMoment::default(), secret).unwrap();
         let mut ends = vec![writer.out.len()];
@@ -401,7 +402,7 @@ mod tests {
         assert_eq!(read(&writer.finish().unwrap().0, secret).unwrap(), [page(0), page(7)]);
     }
 
-    /// Every later version reads this file.
+    /// Every later version must be able to read this file.
     #[test]
     fn the_bytes_of_format_1() {
         let hex = "4d4152454542414b010000000000000000000000000000000000000000000000f7b0daf8010000009a9a088f01160000009887abcb0a100a0e0a026b\

@@ -1,4 +1,4 @@
-//! Takes a backup into a file, checks one, and restores it into a new cluster.
+//! Creates, verifies and restores backup files. A restore requires a new cluster.
 
 mod check;
 mod file;
@@ -14,18 +14,18 @@ use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-/// A backup that was broken off longer ago begins anew: a node keeps its pin for so long.
+/// Maximum age at which an interrupted backup is resumed. It matches how long a node retains the pin.
 const RESUME_WITHIN: Duration = Duration::from_secs(600);
-/// How often a backup begins, when nodes lose its moment.
+/// Maximum number of times that a backup starts from the beginning when nodes lose its pinned state.
 const BEGINNINGS_MAX: usize = 3;
 
-/// Why a backup or a restore has failed.
+/// An error during a backup or restore.
 #[derive(Debug, thiserror::Error)]
 pub enum BackupError {
-    /// Of the file.
+    /// The backup file is invalid or cannot be accessed.
     #[error(transparent)]
     File(#[from] FileError),
-    /// Of the cluster.
+    /// A request to the cluster failed.
     #[error(transparent)]
     Cluster(#[from] Error),
 }
@@ -36,45 +36,45 @@ impl From<io::Error> for BackupError {
     }
 }
 
-/// What a restore does with the users of a backup.
+/// Controls whether a restore includes the backup's users.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Users {
-    /// They come before its first key, unless the cluster has users of its own.
+    /// Restores the users before the first key, unless the cluster already has users.
     Restore,
-    /// They are left out.
+    /// Skips the users.
     LeaveOut,
 }
 
-/// A backup, whole or on its way.
+/// A summary of a complete or partial backup.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Summary {
-    /// The moment that it shows.
+    /// The point in time that the backup captures.
     pub moment: v1::BackupMoment,
-    /// What it has.
+    /// Totals for the backup's contents.
     pub counts: Counts,
-    /// How many records were there from an earlier run.
+    /// Number of records that an earlier run had already transferred.
     pub resumed_at: u64,
 }
 
-/// The file that a backup is written to until it is whole.
+/// Returns the path of the temporary file that holds a backup until it is complete.
 pub fn part_of(path: &Path) -> PathBuf {
     let mut name = path.as_os_str().to_owned();
     name.push(".part");
     name.into()
 }
 
-/// Opens a backup.
+/// Opens a backup file for reading.
 ///
 /// # Errors
-/// See [`FileError`].
+/// Returns a [`FileError`] if the backup cannot be read, decrypted or validated.
 pub fn open(path: &Path, secret: Option<&[u8]>) -> Result<Reader<BufReader<File>>, FileError> {
     Reader::new(BufReader::new(File::open(path)?), secret)
 }
 
-/// Reads all of a backup. `progress` is called after each page.
+/// Reads and verifies a whole backup, calling `progress` after each page.
 ///
 /// # Errors
-/// See [`FileError`].
+/// Returns a [`FileError`] if the backup cannot be read, decrypted or validated.
 pub fn verify(
     path: &Path,
     secret: Option<&[u8]>,
@@ -91,11 +91,11 @@ pub fn verify(
 struct Taking {
     writer: Writer<File>,
     moment: v1::BackupMoment,
-    /// `None`: all pages are written.
+    /// Cursor of the next page, or `None` once all pages are written.
     cursor: Option<Bytes>,
 }
 
-/// What an earlier run has left of a backup of this cluster; `None`: nothing of use.
+/// Resumes the partial backup of this cluster that an earlier run left in `part`. Returns `None` if it is unusable.
 fn resume(mut part: File, cluster: &str, secret: Option<&[u8]>) -> Option<Taking> {
     part.metadata().ok()?.modified().ok()?.elapsed().ok().filter(|age| *age < RESUME_WITHIN)?;
     let mut reader = Reader::new(BufReader::new(part.try_clone().ok()?), secret).ok()?;
@@ -106,7 +106,7 @@ fn resume(mut part: File, cluster: &str, secret: Option<&[u8]>) -> Option<Taking
         cursor = page.next;
     }
     part.set_len(reader.counts().file_bytes).and_then(|()| part.seek(SeekFrom::End(0))).ok()?;
-    // Without a record nothing is saved by going on, and a new moment has the writes since.
+    // Resuming without any records saves no work, and a fresh backup includes more recent writes.
     (reader.moment.cluster_id == cluster && reader.counts().records > 0).then(|| Taking {
         moment: reader.moment.clone(),
         writer: reader.into_writer(part),
@@ -114,14 +114,15 @@ fn resume(mut part: File, cluster: &str, secret: Option<&[u8]>) -> Option<Taking
     })
 }
 
-/// The name under which the backup at a path is kept, if one of another cluster takes its place. `None`: there is no file.
+/// Returns the path to which the backup at `path` is moved if a backup of another cluster replaces it. Returns `None`
+/// if the file does not exist.
 pub fn kept_name(path: &Path) -> Option<PathBuf> {
     let mut name = path.as_os_str().to_owned();
     name.push(format!(".replaced-{}", path.metadata().ok()?.mtime()));
     Some(name.into())
 }
 
-/// Describes the backup at a path, unless there is none or it is known to be of this cluster.
+/// Describes the backup at `path`. Returns `None` if there is none or it is known to belong to `cluster`.
 fn other_backup(path: &Path, cluster: &str, secret: Option<&[u8]>) -> Option<String> {
     let existing = match open(path, None) {
         Err(FileError::NeedsKey) => open(path, secret),
@@ -129,22 +130,23 @@ fn other_backup(path: &Path, cluster: &str, secret: Option<&[u8]>) -> Option<Str
     };
     match existing {
         Ok(existing) if existing.moment.cluster_id != cluster => {
-            Some(format!("of the cluster {}", existing.moment.cluster_id))
+            Some(format!("of cluster {}", existing.moment.cluster_id))
         }
-        Err(FileError::NeedsKey | FileError::WrongKey) => Some("with another key".into()),
+        Err(FileError::NeedsKey | FileError::WrongKey) => Some("encrypted with another key".into()),
         Err(FileError::Io(error)) if error.kind() != io::ErrorKind::NotFound => {
             Some(format!("that cannot be read ({error})"))
         }
-        Err(FileError::Newer(_)) => Some("of a later release".into()),
+        Err(FileError::Newer(_)) => Some("from a later release".into()),
         _ => None,
     }
 }
 
-/// Gives a whole backup its name. One of another cluster is never lost by that: this cluster may be new by accident.
+/// Moves a complete backup to its final path. An existing backup of another cluster is always preserved, because this
+/// cluster may have been recreated by accident.
 fn put_in_place(path: &Path, cluster: &str, counts: Counts, secret: Option<&[u8]>) -> io::Result<()> {
     if let Some((other, kept)) = other_backup(path, cluster, secret).zip(kept_name(path)) {
         if counts.keys == 0 {
-            let why = format!("it is a backup {other}, and this cluster has no keys, so it is not replaced");
+            let why = format!("the file was not replaced: it is a backup {other}, and this cluster has no keys");
             return Err(io::Error::new(io::ErrorKind::AlreadyExists, why));
         }
         std::fs::rename(path, kept)?;
@@ -154,7 +156,8 @@ fn put_in_place(path: &Path, cluster: &str, counts: Counts, secret: Option<&[u8]
 }
 
 impl Client {
-    /// The connection with that node first which has this name or, without one, does not lead the data; and the cluster's id.
+    /// Returns a connection that prefers the named node, and the cluster id. Without a name, it prefers a healthy node
+    /// that leads no data group.
     async fn source(&self, name: Option<&str>) -> (Connection, String) {
         let statuses =
             futures::future::join_all(self.connection.endpoints().map(|at| status_of(&self.connection, at))).await;
@@ -174,12 +177,16 @@ impl Client {
         }
     }
 
-    /// Writes one moment of all data to a file, from a node that does not lead if there is one. With a secret it is encrypted. It goes on with what a
-    /// run before has left, if it can. The file is there only when it is whole and on disk.
-    /// A backup of another cluster, or with another key, gets its [`kept_name`]; the backup of an empty cluster does not take its place.
+    /// Writes a point-in-time backup of all data to `path`, encrypted if `secret` is set.
+    ///
+    /// The data is read from a follower if one is available, and an interrupted backup is resumed if possible. The file
+    /// appears at `path` only once it is complete and durable.
+    ///
+    /// If `path` holds a backup of another cluster, or one encrypted with another key, that file is moved to its
+    /// [`kept_name`]. A backup of an empty cluster never replaces such a file.
     ///
     /// # Errors
-    /// See [`BackupError`].
+    /// Returns a [`BackupError`] if a request fails or the file cannot be written.
     pub async fn backup(
         &self,
         path: &Path,
@@ -189,7 +196,7 @@ impl Client {
         let mut part =
             File::options().read(true).write(true).create(true).truncate(false).mode(0o600).open(part_of(path))?;
         part.try_lock().map_err(|error| match error {
-            TryLockError::WouldBlock => io::Error::other("another backup is being written to it"),
+            TryLockError::WouldBlock => io::Error::other("another backup is already being written to this file"),
             TryLockError::Error(error) => error,
         })?;
         let (mut connection, cluster) = self.source(None).await;
@@ -228,11 +235,14 @@ impl Client {
         }
     }
 
-    /// Restores a backup into a cluster that was never written to. It goes on where a run before has ended. The cluster serves only when all of the
-    /// file was read and found right: [`verify`] it first, or it is left half restored.
+    /// Restores a backup into a cluster that has never been written to, resuming an interrupted restore if there is
+    /// one.
+    ///
+    /// The cluster serves requests only after the whole file has been read and verified. Call [`verify`] first, because
+    /// a corrupt file leaves the cluster partially restored.
     ///
     /// # Errors
-    /// See [`BackupError`].
+    /// Returns a [`BackupError`] if a request fails or the file is unreadable or invalid.
     pub async fn restore(
         &self,
         path: &Path,
@@ -244,7 +254,7 @@ impl Client {
         let mut moment = reader.moment.clone();
         let policy = Some(std::mem::take(&mut moment.policy)).filter(|_| users == Users::Restore).unwrap_or_default();
         let step = async |first, records: &[v1::BackupRecord], last| {
-            // ACCESS-4: with the step that begins it.
+            // ACCESS-4: The policy is sent with the step that starts the restore.
             let policy = if first == 0 && records.is_empty() { policy.clone() } else { Bytes::new() };
             let request = v1::RestoreRequest {
                 moment: Some(v1::BackupMoment { policy, ..moment.clone() }),
@@ -260,8 +270,8 @@ impl Client {
         };
         let begun = step(0, &[], false).await?;
         if begun.whole {
-            let why = "this backup has been restored into this cluster already, and nothing was written now";
-            let remedy = "To get its keys back, restore it into a new cluster, or: maree-db-cli backup cat FILE | maree-db-cli import -";
+            let why = "this backup has already been restored into this cluster; nothing was written";
+            let remedy = "To recover its keys, restore it into a new cluster, or run: maree-db-cli backup cat FILE | maree-db-cli import -";
             return refused(why.into(), remedy);
         }
         let resumed_at = begun.records;
@@ -273,7 +283,7 @@ impl Client {
                     &page.records[page.records.len().saturating_sub(usize::try_from(left).unwrap_or(usize::MAX))..];
                 let records = &left[..left.len().min(at_once)];
                 match step(done, records, false).await {
-                    // This cluster takes smaller requests.
+                    // The batch exceeds this cluster's request size limit, so halve it.
                     Err(error) if error.code() == Some(ErrorCode::ValueTooLarge) && records.len() > 1 => {
                         at_once = records.len() / 2
                     }
@@ -285,17 +295,19 @@ impl Client {
         let (ended, all) = (step(done, &[], true).await?, reader.counts().records);
         if !ended.whole || ended.records != all {
             return refused(
-                format!("somebody else has ended the restore, with {} of its {all} records", ended.records),
-                "Empty the data directories, keep other clients away, and restore it again.",
+                format!("another client stopped the restore after {} of {all} records", ended.records),
+                "Empty the data directories, stop other clients, and restore the backup again.",
             );
         }
         Ok(Summary { counts: reader.counts(), moment: reader.moment, resumed_at })
     }
 
-    /// Ends a restore that is under way. What it has brought stays: so many records. `None`: there was none, or a lost attempt has ended it.
+    /// Abandons a restore in progress and returns the number of restored records, which remain in the cluster.
+    ///
+    /// Returns `None` if no restore was in progress, or if an earlier attempt abandoned it and the response was lost.
     ///
     /// # Errors
-    /// See [`Error`].
+    /// Returns an [`Error`] if the request fails.
     pub async fn abandon_restore(&self) -> Result<Option<u64>, Error> {
         call!(self.connection, Repeat::Harmless, backups.abandon_restore(v1::AbandonRestoreRequest::default()))
             .await
@@ -303,7 +315,7 @@ impl Client {
     }
 }
 
-/// Writes all pages from the cursor on. Each is read while the one before is written.
+/// Writes all remaining pages, fetching each one while the previous one is being written.
 async fn copy(
     connection: &Connection,
     taking: Taking,

@@ -1,4 +1,5 @@
-//! A monotonic clock that goes on while the machine is suspended. `Instant` stops then, and a lease would look valid after it has expired.
+//! A monotonic clock that keeps running while the machine is suspended. `Instant` stops during suspension, which would
+//! make an expired lease appear valid.
 
 use nix::time::{ClockId, clock_gettime};
 use std::ops::Add;
@@ -8,24 +9,24 @@ use std::time::Duration;
 const CLOCK: ClockId = ClockId::CLOCK_BOOTTIME;
 #[cfg(not(target_os = "linux"))]
 const CLOCK: ClockId = ClockId::CLOCK_MONOTONIC;
-/// Timers stop during a suspension too, so a wait looks at this clock at least this often.
+/// Maximum interval between clock checks while waiting. Polling is needed because timers also stop during suspension.
 const LOOK_INTERVAL: Duration = Duration::from_millis(500);
 
-/// A time since the machine was started.
+/// A point in time, measured from system boot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Moment(pub(super) Duration);
 
 impl Moment {
     pub(super) fn now() -> Moment {
-        Moment(clock_gettime(CLOCK).expect("the system has this clock").into())
+        Moment(clock_gettime(CLOCK).expect("the system should support the monotonic clock").into())
     }
 
-    /// The time until then.
+    /// Returns the time remaining until this instant.
     pub(super) fn left(self) -> Duration {
         self.0.saturating_sub(Moment::now().0)
     }
 
-    /// Completes when it has come.
+    /// Waits until this instant.
     pub(super) async fn reached(self) {
         while !self.left().is_zero() {
             tokio::time::sleep(self.left().min(LOOK_INTERVAL)).await;

@@ -1,4 +1,4 @@
-//! A lease that renews itself.
+//! Leases that are renewed automatically.
 
 mod clock;
 
@@ -11,49 +11,51 @@ use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio::time::sleep;
 
-/// The pause before a renewal that has failed is tried again.
+/// Delay before a failed renewal is retried.
 const RETRY_PAUSE: Duration = Duration::from_millis(100);
-/// The shortest time that one round of attempts gets, unless the lease ends before.
+/// Minimum timeout for one round of renewal attempts, unless the lease expires sooner.
 const ROUND_MIN: Duration = Duration::from_secs(1);
 
-/// A lease, which a task renews after each third of its TTL. When it is dropped that ends, and the lease a TTL later.
+/// A lease that a background task renews every third of its TTL.
+///
+/// Dropping it stops the renewals, and the lease expires when its TTL runs out.
 pub struct Lease {
     id: u64,
     connection: Connection,
-    /// Until when it lives for certain; `None`: it is lost, for good.
+    /// The time until which the lease is guaranteed to be alive, or `None` once it is permanently lost.
     until: watch::Sender<Option<Moment>>,
     renewing: JoinHandle<()>,
-    /// Why a renewal has failed for good.
+    /// The error with which the cluster permanently rejected a renewal.
     refusal: Arc<OnceLock<Error>>,
 }
 
 impl Client {
-    /// Grants a lease, and renews it from here on.
+    /// Grants a lease and keeps renewing it in the background.
     ///
     /// # Errors
-    /// See [`Error`].
+    /// Returns an [`Error`] if the request fails.
     pub async fn lease(&self, ttl: Duration) -> Result<Lease, Error> {
         let request = v1::GrantRequest { ttl_ms: millis(ttl), idempotency_key: idempotency_key()?, timeout_ms: 0 };
         let asked = Moment::now();
         let id = call!(self.connection, Repeat::Keyed(&request.idempotency_key), leases.grant(request)).await?.lease;
-        // A grant that had to wait for an election leaves no time by this clock.
+        // A grant that was delayed by an election may have little TTL left by the local clock, so renew it first.
         if Moment::now() > asked + ttl / 3 {
             return self.keep_alive(id).await;
         }
         Ok(Lease::new(self.connection.clone(), id, ttl, asked))
     }
 
-    /// Renews a lease that was granted before, now and from here on.
+    /// Renews an existing lease immediately and keeps renewing it in the background.
     ///
     /// # Errors
-    /// See [`Error`]; `NOT_FOUND` if it has ended.
+    /// Returns `NOT_FOUND` if the lease has expired or been revoked, or another [`Error`] if the request fails.
     pub async fn keep_alive(&self, id: u64) -> Result<Lease, Error> {
         let (ttl, asked) = renew(&self.connection, id).await?;
         Ok(Lease::new(self.connection.clone(), id, ttl, asked))
     }
 }
 
-/// Renews a lease. Returns its TTL, and when the attempt was sent that was answered.
+/// Renews a lease. Returns its TTL and the time at which the successful attempt was sent.
 async fn renew(connection: &Connection, lease: u64) -> Result<(Duration, Moment), Error> {
     let renewed = connection.call(Repeat::Harmless, async |channel, timeout_ms| {
         let asked = Moment::now();
@@ -66,11 +68,11 @@ async fn renew(connection: &Connection, lease: u64) -> Result<(Duration, Moment)
     renewed.await
 }
 
-/// Tries to renew a lease until that succeeds or the cluster rejects it for good. An election, a timeout or a proxy's error is no reason to
-/// give up before `end`. Returns when the attempt was sent that succeeded.
+/// Retries a renewal until it succeeds or the cluster rejects it permanently. Elections, timeouts and proxy errors do
+/// not stop the retries before `end`. Returns the time at which the successful attempt was sent.
 async fn renew_until(connection: &Connection, lease: u64, end: Moment) -> Result<Moment, Error> {
     loop {
-        // Half of the time is kept for another round, in case this one hangs.
+        // Reserve half of the remaining time for another round, in case this one hangs.
         let connection = connection.with_timeout((end.left() / 2).max(ROUND_MIN.min(end.left())));
         #[cfg(test)]
         if tests::planted(tests::Fault::GivesUp) {
@@ -89,14 +91,15 @@ async fn renew_until(connection: &Connection, lease: u64, end: Moment) -> Result
     }
 }
 
-/// Sets a later end, unless the last one has passed. Returns whether the lease is not lost.
+/// Sets the deadline to `next`, unless the current one has passed. Returns whether the lease is still alive.
 fn extend(until: &watch::Sender<Option<Moment>>, next: Option<Moment>) -> bool {
     until.send_modify(|until| *until = until.filter(|end| Moment::now() < *end).and(next));
     until.borrow().is_some()
 }
 
 impl Lease {
-    /// LEASE-4: the TTL counts from when the request was sent. The cluster's count begins later, so this one ends first.
+    /// LEASE-4: The client counts the TTL from when it sent the request. The cluster starts counting later, so the
+    /// lease always expires on the client first.
     fn new(connection: Connection, id: u64, ttl: Duration, mut asked: Moment) -> Lease {
         let until = watch::Sender::new(Some(asked + ttl));
         let refusal = Arc::new(OnceLock::new());
@@ -118,17 +121,18 @@ impl Lease {
         Lease { id, connection, until, renewing, refusal }
     }
 
-    /// Its id, for puts.
+    /// Returns the lease id, which puts use to attach keys to the lease.
     pub fn id(&self) -> u64 {
         self.id
     }
 
-    /// Whether it has ended, or may have: it was not renewed in time. That is for good.
+    /// Returns whether the lease has ended, or may have because it was not renewed in time. A lost lease never
+    /// recovers.
     pub fn is_lost(&self) -> bool {
         self.until.borrow().is_none_or(|until| Moment::now() >= until)
     }
 
-    /// Why it is lost, for people.
+    /// Returns a human-readable reason for the loss, phrased to follow the words "the lease".
     pub fn why_lost(&self) -> String {
         match self.refusal.get() {
             Some(Error::Api(error))
@@ -136,20 +140,20 @@ impl Lease {
             {
                 format!("could not be renewed: {}", error.message)
             }
-            _ => "has ended, or could not be renewed in time".into(),
+            _ => "has expired, was revoked, or could not be renewed in time".into(),
         }
     }
 
-    /// Completes when [`Lease::is_lost`] turns true.
+    /// Waits until [`Lease::is_lost`] becomes true.
     pub async fn lost(&self) {
-        // The sender lives in `self`.
+        // This cannot fail, because `self` owns the sender.
         let _ = self.until.subscribe().wait_for(Option::is_none).await;
     }
 
-    /// Ends it now, with its keys. It is no error if it has ended before.
+    /// Revokes the lease and deletes its keys. Succeeds even if the lease has already expired or been revoked.
     ///
     /// # Errors
-    /// See [`Error`]. It ends by itself then.
+    /// Returns an [`Error`] if the request fails. The lease then expires on its own.
     pub async fn revoke(self) -> Result<(), Error> {
         self.renewing.abort();
         let request = v1::LeaseRequest { lease: self.id, ..v1::LeaseRequest::default() };

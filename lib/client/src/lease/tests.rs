@@ -1,4 +1,4 @@
-//! LEASE-4, against a node that has no leader at first. Each fault that can be planted is found.
+//! Tests LEASE-4 against a mock node that initially has no leader, and checks that each planted fault is detected.
 
 use super::*;
 use crate::{ApiError, ErrorCode};
@@ -10,14 +10,14 @@ use tonic::{Request, Response, Status};
 use v1::leases_server::{Leases, LeasesServer};
 
 const TTL: Duration = Duration::from_secs(30);
-/// Renewals that the node refuses.
+/// Number of renewals that the mock node rejects.
 const REFUSED: usize = 5;
 
 #[derive(Clone, Copy, PartialEq)]
 pub(super) enum Fault {
-    /// The TTL counts from when the answer has come.
+    /// The client counts the TTL from the arrival of the response.
     CountsFromAnswer,
-    /// A renewal that fails in an election is the last one.
+    /// The client stops renewing after a failure during an election.
     GivesUp,
 }
 
@@ -29,14 +29,14 @@ pub(super) fn planted(fault: Fault) -> bool {
     PLANTED.get() == Some(fault)
 }
 
-/// When each renewal has come.
+/// A mock node that records the arrival time of each renewal.
 #[derive(Clone, Default)]
 struct Node(Arc<Mutex<Vec<Moment>>>);
 
 type Answer<T> = Result<Response<T>, Status>;
 
 fn not_asked<T>() -> Answer<T> {
-    Err(Status::unimplemented("not asked in these tests"))
+    Err(Status::unimplemented("not used in these tests"))
 }
 
 #[tonic::async_trait]
@@ -67,7 +67,7 @@ impl Leases for Node {
     }
 }
 
-/// Renews a lease once. Returns what was wrong.
+/// Renews a lease once and returns a description of the violation, if any.
 async fn renew_through_an_election() -> Option<&'static str> {
     let (node, incoming) = (Node::default(), TcpIncoming::bind(([127, 0, 0, 1], 0).into()).unwrap());
     let connection = Connection::new(vec![incoming.local_addr().unwrap().to_string()], TTL).persistent();
@@ -76,8 +76,8 @@ async fn renew_through_an_election() -> Option<&'static str> {
     let mut until = lease.until.subscribe();
     until.changed().await.unwrap();
     match *until.borrow() {
-        None => Some("it has given up"),
-        Some(end) => (end > node.0.lock()[REFUSED] + TTL).then_some("it outlives the cluster's count"),
+        None => Some("the client stopped renewing"),
+        Some(end) => (end > node.0.lock()[REFUSED] + TTL).then_some("the lease expires later on the client than in the cluster"),
     }
 }
 
@@ -85,8 +85,8 @@ async fn renew_through_an_election() -> Option<&'static str> {
 async fn lease_4_a_lease_lives_through_an_election_and_no_longer_than_in_the_cluster() {
     for (fault, wrong) in [
         (None, None),
-        (Some(Fault::GivesUp), Some("it has given up")),
-        (Some(Fault::CountsFromAnswer), Some("it outlives the cluster's count")),
+        (Some(Fault::GivesUp), Some("the client stopped renewing")),
+        (Some(Fault::CountsFromAnswer), Some("the lease expires later on the client than in the cluster")),
     ] {
         PLANTED.set(fault);
         assert_eq!(renew_through_an_election().await, wrong);
@@ -95,13 +95,13 @@ async fn lease_4_a_lease_lives_through_an_election_and_no_longer_than_in_the_clu
 
 #[tokio::test]
 async fn lease_4_a_lease_that_is_not_renewed_is_lost_by_its_own_clock_and_stays_so() {
-    // Nobody listens there.
+    // Nothing listens on this port.
     let connection = Connection::new(vec!["127.0.0.1:1".into()], Duration::from_secs(60)).persistent();
     let (ttl, asked) = (Duration::from_millis(150), Moment::now());
     let lease = Lease::new(connection, 1, ttl, asked);
     lease.lost().await;
-    assert!(lease.is_lost() && Moment::now() >= asked + ttl, "it tries until its end");
-    // An answer that comes to a process which was stopped meanwhile.
+    assert!(lease.is_lost() && Moment::now() >= asked + ttl, "the client should retry until the lease expires");
+    // Simulate a response that arrives after the process was paused beyond the deadline.
     let passed = watch::Sender::new(Some(asked));
     assert!(!extend(&passed, Some(Moment::now() + Duration::from_secs(60))));
 }

@@ -1,40 +1,40 @@
-//! Checks addresses of nodes: entries of `peers`, and addresses on loopback.
+//! Validates node addresses: the entries of `cluster.peers` and the use of loopback addresses.
 
 use crate::schema::Config;
 use crate::validate::{Findings, add_finding};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
-/// Whether a host is the machine that dials it: an address of the loopback network, or `localhost`. Nothing is looked up.
+/// Returns whether `host` is a loopback address or `localhost`. Performs no DNS lookup.
 pub fn is_loopback(host: &str) -> bool {
     match host.parse::<IpAddr>() {
         Ok(address) => address.to_canonical().is_loopback(),
-        // Also localhost.localdomain.
+        // This also matches localhost.localdomain.
         Err(_) => host.split('.').next().is_some_and(|label| label.eq_ignore_ascii_case("localhost")),
     }
 }
 
-/// What is wrong with an entry of `peers`; `None`: it is valid.
+/// Returns the reason why an entry of `cluster.peers` is invalid, or `None` if it is valid.
 pub(crate) fn peer_problem(peer: &str) -> Option<&'static str> {
     if peer.contains("://") {
-        return Some("begins as a link does: leave out what stands before the host");
+        return Some("is a URL: remove the scheme before the host");
     }
     if peer.trim().contains([',', ';', ' ']) && peer.matches(':').count() > 1 {
-        return Some("has several peers in one string: put each in its own quotes");
+        return Some("lists several peers in one string: quote each peer separately");
     }
     if peer.ends_with('/') {
-        return Some("ends with a slash: leave it out");
+        return Some("ends with a slash: remove it");
     }
     let Some((host, port)) = peer.rsplit_once(':') else {
         return Some("has no port");
     };
     if !matches!(port.parse::<u16>(), Ok(1..)) {
-        return Some("has no port from 1 to 65535");
+        return Some("has an invalid port (must be between 1 and 65535)");
     }
     let bracketed = host.strip_prefix('[').and_then(|host| host.strip_suffix(']'));
     match bracketed {
         Some(host) => match host.parse::<Ipv6Addr>() {
             Ok(address) => unreachable_problem(address.into()),
-            Err(_) => Some("is no IPv6 address"),
+            Err(_) => Some("is not a valid IPv6 address"),
         },
         None if host.contains(':') => Some("is an IPv6 address without brackets"),
         None => {
@@ -42,12 +42,13 @@ pub(crate) fn peer_problem(peer: &str) -> Option<&'static str> {
                 && host.len() <= 253
                 && host.chars().all(|c| c.is_ascii_alphanumeric() || matches!(c, '-' | '.' | '_'));
             if !valid {
-                return Some("is no address and no host name");
+                return Some("is not a valid IP address or host name");
             }
             match host.parse::<Ipv4Addr>() {
                 Ok(address) => unreachable_problem(address.into()),
-                // No name is all numbers, and a resolver that takes 10.1 for an address finds another one than was meant.
-                Err(_) if is_all_numbers(host) => Some("is no IPv4 address"),
+                // A host name is never entirely numeric. A resolver would expand a short form such as 10.1 to an
+                // unintended address.
+                Err(_) if is_all_numbers(host) => Some("is not a valid IPv4 address"),
                 Err(_) => None,
             }
         }
@@ -55,7 +56,7 @@ pub(crate) fn peer_problem(peer: &str) -> Option<&'static str> {
 }
 
 fn unreachable_problem(address: IpAddr) -> Option<&'static str> {
-    address.to_canonical().is_unspecified().then_some("is no address that others can reach")
+    address.to_canonical().is_unspecified().then_some("is a wildcard address, which other nodes cannot reach")
 }
 
 fn is_all_numbers(host: &str) -> bool {
@@ -66,14 +67,16 @@ fn is_unspecified(host: &str) -> bool {
     host.parse::<IpAddr>().is_ok_and(|address| address.is_unspecified())
 }
 
-/// Host of an entry of `peers`, without brackets.
+/// Returns the host of a `cluster.peers` entry, without IPv6 brackets.
 fn host_of(peer: &str) -> &str {
     let host = peer.rsplit_once(':').map_or(peer, |(host, _)| host);
     host.trim_start_matches('[').trim_end_matches(']')
 }
 
-/// Refuses loopback addresses in a cluster of several machines. Nodes send each other their own address and their lists, so that
-/// each would dial itself, and the cluster would never form. What a name resolves to is checked when the node starts.
+/// Rejects loopback addresses in a cluster that spans several machines.
+///
+/// Nodes exchange their addresses and peer lists, so each node would dial itself and the cluster would never form. Host
+/// names are resolved and checked at startup instead.
 pub(crate) fn check_loopback(config: &Config, findings: &mut Findings) {
     let (server, peers) = (&config.server, &config.cluster.peers);
     let (key, own) = match &server.advertise_addr {
@@ -82,8 +85,7 @@ pub(crate) fn check_loopback(config: &Config, findings: &mut Findings) {
     };
     if config.cluster.auto_discover && peers.is_empty() && is_loopback(own) {
         let what = format!(
-            "is '{own}', where nobody can be discovered: name this machine's address in the network of the others, or leave it out. Nodes on one machine \
-             are listed in cluster.peers instead"
+            "is '{own}', but discovery does not work on a loopback address: use this machine's address on the cluster network, or remove the setting. To run several nodes on one machine, list them in cluster.peers instead"
         );
         add_finding(findings, key, what);
     }
@@ -101,12 +103,12 @@ pub(crate) fn check_loopback(config: &Config, findings: &mut Findings) {
             findings,
             key,
             format!(
-                "is '{own}', where each machine reaches itself, and cluster.peers lists '{other}': name the address of this machine that \
-                 the other nodes dial"
+                "is '{own}', a loopback address, but cluster.peers lists the remote peer '{other}': use an address of this machine that the other nodes can reach"
             ),
         );
     }
-    // This node's entry is its address unless another setting is; the others recognise it by its incarnation.
+    // The node advertises its own `peers` entry unless another setting specifies its address. In that case a loopback
+    // entry is harmless, because peers recognise a node by its incarnation.
     let named = server.advertise_addr.is_some() || !is_unspecified(&server.listen_addr);
     let own = |peer: &&String| !named && is_loopback(host_of(peer));
     for peer in peers.iter().filter(own) {
@@ -114,8 +116,7 @@ pub(crate) fn check_loopback(config: &Config, findings: &mut Findings) {
             findings,
             "cluster.peers",
             format!(
-                "'{peer}' is each machine itself, and '{other}' is another one: list a node by the address that the others dial; this \
-                 node may be left out"
+                "'{peer}' is a loopback address, but '{other}' is a remote peer: list each node by an address that the others can reach; this node may be omitted"
             ),
         );
     }
@@ -154,23 +155,23 @@ mod tests {
             assert_eq!(peer_problem(good), None, "{good}");
         }
         for (bad, why) in [
-            ("http://db1:7001", "leave out what stands before"),
+            ("http://db1:7001", "remove the scheme"),
             ("db1:7001/", "ends with a slash"),
             ("db1", "has no port"),
-            ("db1:0", "has no port from"),
-            ("db1:70000", "has no port from"),
+            ("db1:0", "has an invalid port"),
+            ("db1:70000", "has an invalid port"),
             ("fe80::1:7001", "without brackets"),
-            ("[fe80::x]:7001", "no IPv6 address"),
+            ("[fe80::x]:7001", "not a valid IPv6 address"),
             ("a:7001,b:7001", "several peers"),
-            ("192.168.1.1111:7001", "no IPv4 address"),
-            ("192.168.1:7001", "no IPv4 address"),
-            ("192.168.1.11.:7001", "no IPv4 address"),
-            ("7001:7001", "no IPv4 address"),
-            ("0.0.0.0:7001", "others can reach"),
-            ("[::]:7001", "others can reach"),
-            ("[::ffff:0.0.0.0]:7001", "others can reach"),
-            ("d b:7001", "no host name"),
-            (":7001", "no host name"),
+            ("192.168.1.1111:7001", "not a valid IPv4 address"),
+            ("192.168.1:7001", "not a valid IPv4 address"),
+            ("192.168.1.11.:7001", "not a valid IPv4 address"),
+            ("7001:7001", "not a valid IPv4 address"),
+            ("0.0.0.0:7001", "wildcard address"),
+            ("[::]:7001", "wildcard address"),
+            ("[::ffff:0.0.0.0]:7001", "wildcard address"),
+            ("d b:7001", "not a valid IP address or host name"),
+            (":7001", "not a valid IP address or host name"),
         ] {
             let problem = peer_problem(bad);
             assert!(problem.is_some_and(|problem| problem.contains(why)), "{bad}: {problem:?}");

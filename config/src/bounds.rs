@@ -1,37 +1,38 @@
-//! Upper and lower bounds of settings, which the code behind them needs. The daemons use the same constants, so that none refuses
-//! what a configuration allows.
+//! Bounds that the implementation places on settings. The daemons use the same constants, so they never reject a value
+//! that a valid configuration allows.
 //!
-//! The bounds under which storaged applies an entry (keys, values, outcomes, idempotency keys) are part of the log's format: with
-//! another number, a node would get another outcome from the same entry (DET-1).
+//! The bounds that storaged enforces when it applies an entry (on keys, values, outcomes and idempotency keys) are part
+//! of the log format. A node with different bounds would compute a different outcome from the same entry (DET-1).
 
-/// The longest key: the state machine's storage engine takes no longer one after escaping.
+/// Maximum key length. The storage engine cannot hold a longer key after escaping.
 pub const KEY_BYTES_MAX: usize = 32_000;
-/// The largest value.
+/// Maximum value size.
 pub const VALUE_BYTES_MAX: usize = 8 << 20;
-/// The largest request, all keys and values together: a frame between nodes has to carry it with its headers.
+/// Maximum total size of the keys and values in a request. The request and its headers must fit in one peer frame.
 pub const REQUEST_BYTES_MAX: usize = 7 << 20;
-/// The longest idempotency key.
+/// Maximum length of an idempotency key.
 pub const IDEMPOTENCY_KEY_BYTES_MAX: usize = 255;
-/// The largest outcome of a transaction: a value of the default `limits.value_bytes_max` with its key. It is stored, sent over
-/// rings, and a pair of a snapshot.
+/// Maximum size of a transaction outcome, enough for a key and a value of the default `limits.value_bytes_max`.
+/// Outcomes are stored, sent over rings, and included in snapshots as single key-value pairs.
 pub const OUTCOME_BYTES_MAX: usize = 1600 << 10;
-/// The largest batch of log entries; a larger entry is a batch of its own.
+/// Maximum size of a batch of log entries. A larger entry forms its own batch.
 pub const BATCH_BYTES_MAX: usize = 1 << 20;
-/// The smallest ring of a node. Tests use smaller ones, but a node would wait for room all the time.
+/// Minimum ring size. Tests use smaller rings, but a real node would constantly wait for free space.
 pub const RING_BYTES_MIN: u64 = 1 << 20;
-/// The largest ring.
+/// Maximum ring size.
 pub const RING_BYTES_MAX: u64 = 4 << 30;
-/// The fewest validators in BFT mode: two of them may lie.
+/// Minimum number of validators in BFT mode, enough to tolerate two Byzantine nodes.
 pub const BFT_VALIDATORS_MIN: usize = 7;
-/// The largest `cluster.max_clock_offset_ms` in BFT mode. TTLs last twice as much longer there.
+/// Maximum `cluster.max_clock_offset_ms` in BFT mode, where TTLs are extended by twice that offset.
 pub const BFT_CLOCK_OFFSET_MS_MAX: u64 = 1_000;
-/// The most members in BFT mode: each sends its votes to each.
+/// Maximum number of members in BFT mode, where every member sends its votes to all others.
 pub const BFT_VALIDATORS_MAX: usize = 64;
-/// The shortest TTL of a key or a lease.
+/// Minimum TTL of a key or lease.
 pub const TTL_MS_MIN: u64 = 100;
-/// The longest TTL, and the longest history of a prefix: ten years.
+/// Maximum TTL, and maximum history retention for a prefix: ten years.
 pub const TTL_MS_MAX: u64 = 3_650 * 86_400_000;
-/// The largest key and value, together, that a key has written when it ends. Each of its versions and items carries them.
+/// Maximum combined size of the key and value that are written when a key expires. Every version and item of the
+/// expiring key carries a copy of them.
 pub const ON_EXPIRY_BYTES_MAX: usize = 16 << 10;
-/// Bytes of the name of a user or a role.
+/// Maximum length of a user or role name.
 pub const USER_BYTES_MAX: usize = 64;

@@ -1,12 +1,12 @@
-//! Checks `log.level` without the library that applies it.
+//! Validates `log.level` independently of the logging library.
 //!
-//! That library takes a word that is no level for a part of the program, and silences all others: a misspelt level would silence
+//! The library treats an unknown word as a log target and disables all other targets, so a misspelt level would silence
 //! the log.
 
 use crate::nearest::nearest;
 use crate::validate::{Findings, add_finding};
 
-/// The longest `log.level`: the memory that the supervisor shares with the daemons has so much room.
+/// Maximum length of `log.level`, which is the size of the buffer that the supervisor shares with the daemons.
 pub const LEVEL_BYTES_MAX: usize = 1024;
 const LEVELS: [&str; 6] = ["error", "warn", "info", "debug", "trace", "off"];
 const KEY: &str = "log.level";
@@ -14,20 +14,19 @@ const KEY: &str = "log.level";
 pub(crate) fn check_level(text: &str, findings: &mut Findings) {
     if text.len() > LEVEL_BYTES_MAX {
         let bytes = text.len();
-        add_finding(findings, KEY, format!("has {bytes} bytes: at most {LEVEL_BYTES_MAX}"));
+        add_finding(findings, KEY, format!("is {bytes} bytes long, but the maximum is {LEVEL_BYTES_MAX}"));
         return;
     }
     for part in text.split(',') {
         if part.trim() != part || part.contains(char::is_control) {
-            add_finding(findings, KEY, format!("has {part:?} in it: leave out spaces and control characters"));
+            add_finding(findings, KEY, format!("contains {part:?}: remove spaces and control characters"));
         } else if !part.contains(['=', '[']) && !LEVELS.iter().any(|level| level.eq_ignore_ascii_case(part)) {
             let meant = nearest(part, &LEVELS).map(|level| format!(" (did you mean '{level}'?)")).unwrap_or_default();
             add_finding(
                 findings,
                 KEY,
                 format!(
-                    "'{part}' is no level{meant}: {}, or one of them for a part of the node, as in \
-                     consensusd=debug",
+                    "'{part}' is not a log level{meant}: expected one of {}, or a per-component level such as consensusd=debug",
                     LEVELS.join(", ")
                 ),
             );
@@ -67,11 +66,11 @@ mod tests {
     #[test]
     fn a_misspelt_level_does_not_silence_the_log() {
         for (bad, meant) in [
-            ("warning", "'warning' is no level (did you mean 'warn'?)"),
-            ("inof", "'inof' is no level (did you mean 'info'?)"),
-            ("", "'' is no level: error, warn, info, debug, trace, off,"),
-            ("info,", "'' is no level"),
-            ("mareedb_storaged=debug,verbose", "'verbose' is no level"),
+            ("warning", "'warning' is not a log level (did you mean 'warn'?)"),
+            ("inof", "'inof' is not a log level (did you mean 'info'?)"),
+            ("", "'' is not a log level: expected one of error, warn, info, debug, trace, off,"),
+            ("info,", "'' is not a log level"),
+            ("mareedb_storaged=debug,verbose", "'verbose' is not a log level"),
             ("info, mareedb_storaged=debug", "\" mareedb_storaged=debug\""),
             ("info,mareedb\0_storaged=debug", "control characters"),
         ] {
@@ -79,6 +78,6 @@ mod tests {
             assert!(matches!(&messages[..], [message] if message.contains(meant)), "{bad:?}: {messages:?}");
         }
         let long = "info,".repeat(LEVEL_BYTES_MAX);
-        assert_eq!(messages(&long), ["has 5120 bytes: at most 1024"]);
+        assert_eq!(messages(&long), ["is 5120 bytes long, but the maximum is 1024"]);
     }
 }

@@ -1,6 +1,7 @@
-//! `maree-db.toml`: schema, defaults, validation, and the reference page that is made from them.
+//! The schema, defaults and validation of `maree-db.toml`, and the generator of its reference page.
 //!
-//! Every problem of a file is reported at once, with its line, its key, and the nearest key that exists.
+//! All problems in a file are reported together, each with its line, its key and, for an unknown key, the closest
+//! match.
 
 mod addresses;
 pub mod bounds;
@@ -21,11 +22,11 @@ pub use problems::{Problem, Problems};
 pub use schema::*;
 pub use validate::{MESSAGE_EXTRA_BYTES, why_never_found};
 
-/// The socket for administration, in `server.data_dir`.
+/// File name of the admin socket in `server.data_dir`.
 pub const ADMIN_SOCKET: &str = "admin.sock";
 
 impl Config {
-    /// This node's name: `cluster.node_id`, else the host name.
+    /// Returns this node's name: `cluster.node_id` if it is set, otherwise the host name.
     pub fn node_name(&self) -> String {
         self.cluster.node_id.clone().unwrap_or_else(|| {
             let host = nix::unistd::gethostname().unwrap_or_default();

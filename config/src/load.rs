@@ -1,4 +1,4 @@
-//! Reads a configuration file, and reports all its problems at once.
+//! Loads a configuration file and reports all of its problems together.
 
 use crate::nearest::nearest;
 use crate::problems::{Problem, Problems};
@@ -9,7 +9,7 @@ use serde::Deserialize;
 use std::path::Path;
 use toml_edit::{Item, Value};
 
-/// Settings whose checks depend on no other one, and so hold even if a line of the file cannot be read.
+/// Settings whose validation depends on no other setting, and so remains accurate if another line cannot be parsed.
 const INDEPENDENT: [&str; 7] = [
     "server.data_dir",
     "cluster.replication_factor",
@@ -20,19 +20,19 @@ const INDEPENDENT: [&str; 7] = [
     "log.format",
 ];
 
-/// Reads and checks a file.
+/// Reads and validates a configuration file.
 ///
 /// # Errors
-/// Everything that is wrong with it.
+/// Returns all problems found if the file is unreadable or invalid.
 pub fn load(path: &Path) -> Result<Config, Problems> {
     load_with(path, |_| Vec::new())
 }
 
-/// [`load`] with further checks: `check` returns `section.key` and message of each problem that it finds, which are reported with
-/// the others and with their lines.
+/// Like [`load`], but runs additional checks. `check` returns the `section.key` and message of each problem that it
+/// finds. These are given line numbers and reported with the other problems.
 ///
 /// # Errors
-/// Everything that is wrong with it.
+/// Returns all problems found if the file is unreadable or invalid.
 pub fn load_with(path: &Path, check: impl FnOnce(&Config) -> Vec<(String, String)>) -> Result<Config, Problems> {
     let file = path.display().to_string();
     let text = std::fs::read(path).map_err(|error| (None, format!("cannot be read: {error}")));
@@ -42,23 +42,23 @@ pub fn load_with(path: &Path, check: impl FnOnce(&Config) -> Vec<(String, String
     }
 }
 
-/// The text of a file; the error is the line where it is no UTF-8, and why.
+/// Decodes a file as UTF-8. The error holds the offending line number, if there is one, and a message.
 fn decode(bytes: Vec<u8>) -> Result<String, (Option<usize>, String)> {
     if bytes.starts_with(b"\xff\xfe") || bytes.starts_with(b"\xfe\xff") {
-        return Err((None, "is saved as UTF-16: save it as UTF-8".to_owned()));
+        return Err((None, "is encoded as UTF-16: save it as UTF-8".to_owned()));
     }
     String::from_utf8(bytes).map_err(|error| {
         let at = error.utf8_error().valid_up_to();
         let before = &error.as_bytes()[..at];
         let line = before.iter().filter(|byte| **byte == b'\n').count() + 1;
-        (Some(line), "has a character that is no UTF-8: save the file as UTF-8".to_owned())
+        (Some(line), "contains invalid UTF-8: save the file as UTF-8".to_owned())
     })
 }
 
-/// Parses and checks a text; `file` is the name that problems are reported with.
+/// Parses and validates a configuration. `file` is the file name to show in error messages.
 ///
 /// # Errors
-/// Everything that is wrong with it.
+/// Returns all problems found if the configuration is invalid.
 pub fn parse(text: &str, file: &str) -> Result<Config, Problems> {
     parse_with(text, file, |_| Vec::new())
 }
@@ -88,7 +88,7 @@ fn parse_with(text: &str, file: &str, check: impl FnOnce(&Config) -> Findings) -
     }
 }
 
-/// The line of each `section.key`.
+/// The line number of each `section.key`.
 struct Lines(Vec<(String, usize)>);
 impl Lines {
     fn of(&self, key: &str) -> Option<usize> {
@@ -100,9 +100,9 @@ fn line_at(text: &str, offset: usize) -> usize {
     text.as_bytes()[..offset.min(text.len())].iter().filter(|byte| **byte == b'\n').count() + 1
 }
 
-/// Each section with its keys, from the schema itself.
+/// Returns every section and its keys, derived from the schema.
 pub(crate) fn known_keys() -> Vec<(String, Vec<String>)> {
-    // Optional keys get a value, or they would not be serialized.
+    // Optional keys are serialized only if they have a value.
     let mut full = Config::default();
     full.server.advertise_addr = Some(String::new());
     full.cluster.node_id = Some(String::new());
@@ -120,8 +120,8 @@ pub(crate) fn known_keys() -> Vec<(String, Vec<String>)> {
         .collect()
 }
 
-/// The configuration as far as it can be read, the lines of its keys, and whether that is all of the file. A value that can be
-/// corrected is, so that the others are checked too.
+/// Parses as much of the configuration as possible. Returns it with the line numbers of its keys and whether the whole
+/// file was parsed. Invalid values are corrected where possible, so that the remaining settings can be validated.
 fn read(text: &str, problems: &mut Vec<Problem>) -> Option<(Config, Lines, bool)> {
     let syntax::Parsed { document, text, complete } = syntax::parse(text, problems)?;
     let text = &text;
@@ -139,9 +139,9 @@ fn read(text: &str, problems: &mut Vec<Problem>) -> Option<(Config, Lines, bool)
             let elsewhere = known
                 .iter()
                 .find(|(_, keys)| keys.iter().any(|key| key == section))
-                .map(|(name, _)| format!("it belongs into [{name}]"));
+                .map(|(name, _)| format!("this key belongs in [{name}]"));
             let hint = elsewhere.unwrap_or_else(|| suggestion(section, &names));
-            let message = format!("there is no such section; {hint}");
+            let message = format!("unknown section; {hint}");
             problems.push(Problem { line, key: section.to_owned(), message });
             continue;
         };
@@ -166,9 +166,9 @@ fn read(text: &str, problems: &mut Vec<Problem>) -> Option<(Config, Lines, bool)
                 let elsewhere = known
                     .iter()
                     .find(|(_, keys)| keys.iter().any(|known| known == key))
-                    .map(|(name, _)| format!("it belongs into [{name}]"));
+                    .map(|(name, _)| format!("it belongs in [{name}]"));
                 let hint = elsewhere.unwrap_or_else(|| suggestion(key, &keys));
-                problems.push(Problem { line, key: name, message: format!("there is no such key; {hint}") });
+                problems.push(Problem { line, key: name, message: format!("unknown key; {hint}") });
                 continue;
             }
             match check_type(section, key, value) {
@@ -196,21 +196,21 @@ fn read(text: &str, problems: &mut Vec<Problem>) -> Option<(Config, Lines, bool)
 fn suggestion(wrong: &str, known: &[&str]) -> String {
     match nearest(wrong, known) {
         Some(near) => format!("did you mean '{near}'?"),
-        None => format!("known are: {}", known.join(", ")),
+        None => format!("expected one of: {}", known.join(", ")),
     }
 }
 
-/// Checks the type of a value. The error is the message, and the value that was probably meant.
+/// Checks the type of a value. The error holds a message and, if it can be guessed, the intended value.
 fn check_type(section: &str, key: &str, item: &Item) -> Result<toml::Value, (String, Option<toml::Value>)> {
     let Some(value) = item_to_toml(item) else {
-        return Err(("is a table where a value is wanted".to_owned(), None));
+        return Err(("expected a value, found a table".to_owned(), None));
     };
     let fits = |value: &toml::Value| {
         let mut keys = toml::Table::new();
         keys.insert(key.to_owned(), value.clone());
         let mut sections = toml::Table::new();
         sections.insert(section.to_owned(), toml::Value::Table(keys));
-        // Deserializes a configuration that has nothing else.
+        // Deserialize a configuration that contains only this key.
         Config::deserialize(toml::Value::Table(sections)).map(drop)
     };
     match fits(&value) {

@@ -1,6 +1,6 @@
-//! The known name that a misspelt one was probably meant to be.
+//! Suggests corrections for misspelt names.
 
-/// The nearest of `known`; `None`: all are too different.
+/// Returns the closest name in `known`, or `None` if no name is similar enough.
 pub(crate) fn nearest<'a>(wrong: &str, known: &[&'a str]) -> Option<&'a str> {
     let (distance, near) = known.iter().map(|name| (strsim::osa_distance(wrong, name), *name)).min()?;
     (distance <= 1 + wrong.chars().count() / 3).then_some(near)

@@ -1,24 +1,24 @@
-//! Problems of a configuration file.
+//! Errors found in a configuration file.
 
 use std::fmt;
 
-/// One problem of a configuration file.
+/// A single problem in a configuration file.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Problem {
-    /// Line, from 1; `None`: something is missing, or the whole file is wrong.
+    /// The 1-based line number, or `None` if the problem concerns a missing setting or the whole file.
     pub line: Option<usize>,
-    /// `section.key`; empty for a problem of the syntax.
+    /// The setting as `section.key`. Empty for a syntax error.
     pub key: String,
-    /// What is wrong, and how to correct it.
+    /// A description of the problem and how to fix it.
     pub message: String,
 }
 
-/// All problems of a file.
+/// All problems found in a configuration file.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Problems {
-    /// The file's name.
+    /// The file name.
     pub file: String,
-    /// The problems, by line.
+    /// The problems, sorted by line number.
     pub problems: Vec<Problem>,
 }
 

@@ -3,21 +3,23 @@
 use crate::schema::Config;
 use std::fmt::Write;
 
-/// The schema's source: its doc comments are the manual.
+/// The source code of the schema, whose doc comments describe the settings.
 const SCHEMA: &str = include_str!("schema.rs");
 
-/// The whole text of docs/config.md.
+/// Returns the contents of docs/config.md.
 pub fn page() -> String {
     let mut out = String::from(
         "# Configuration\n\n\
-         One file, `/etc/mareedb/maree-db.toml` unless `--config` names another. `maree-db-server --check` says what is wrong with \
-         it, all at once. Every key has a default; units stand in the names. This page is made from the schema \
-         (`cargo run -p mareedb-config --example reference`), and a test holds it to that.\n",
+         A node reads its configuration from `/etc/mareedb/maree-db.toml`, or from the file given with `--config`.\n\
+         Run `maree-db-server --check` to validate the file and list all errors. Every key has a default, and units\n\
+         are part of the key names (`_ms`, `_bytes`).\n\n\
+         This page is generated from `config/src/schema.rs` by `cargo run -p mareedb-config --example reference`.\n\
+         A test checks that it is up to date.\n",
     );
     let defaults = toml::Value::try_from(Config::default());
     let defaults = defaults.as_ref().ok().and_then(toml::Value::as_table);
     for (section, keys) in sections() {
-        let _ = write!(out, "\n## `[{section}]`\n\n| key | default | meaning |\n|---|---|---|\n");
+        let _ = write!(out, "\n## `[{section}]`\n\n| Key | Default | Description |\n|---|---|---|\n");
         for (key, doc) in keys {
             let value = defaults
                 .and_then(|sections| sections.get(&section))
@@ -32,7 +34,7 @@ pub fn page() -> String {
 /// Keys with their descriptions.
 type Keys = Vec<(String, String)>;
 
-/// Sections with their keys, in the order of the source.
+/// Returns the sections and their keys in source order.
 fn sections() -> Vec<(String, Keys)> {
     let mut sections: Vec<(String, Keys)> = Vec::new();
     let mut doc: Vec<&str> = Vec::new();

@@ -1,28 +1,29 @@
-//! The schema of `maree-db.toml`. The doc comments are the manual: docs/config.md is generated from them.
+//! The schema of `maree-db.toml`. The doc comments are written for operators, because docs/config.md is generated from
+//! them.
 //!
-//! Names carry their unit (`_ms`, `_bytes`, `_max`). Every limit of the node is a setting here.
+//! Names end in their unit or kind (`_ms`, `_bytes`, `_max`). Every limit of the node is a setting here.
 
 use serde::{Deserialize, Serialize};
 
-/// All settings; a section each.
+/// The configuration of a node, with one field per section.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Default)]
 #[serde(default, deny_unknown_fields)]
 pub struct Config {
-    /// The node as a process: where it keeps its data, where it listens.
+    /// Process settings, such as the data directory and listen address.
     pub server: Server,
     /// The cluster that the node belongs to.
     pub cluster: Cluster,
-    /// Logs, state machines, memory.
+    /// Log, state machine and cache settings.
     pub storage: Storage,
     /// Shared-memory rings between the daemons.
     pub ipc: Ipc,
-    /// What a request may ask for.
+    /// Limits on client requests.
     pub limits: Limits,
-    /// The node's own log output.
+    /// Logging settings.
     pub log: Log,
-    /// Encryption of both ports.
+    /// TLS settings for both ports.
     pub tls: Tls,
-    /// Who has done what.
+    /// Audit log settings.
     pub audit: Audit,
 }
 
@@ -30,33 +31,35 @@ pub struct Config {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Server {
-    /// Directory of all data; one node owns it at a time.
+    /// Directory in which the node stores all its data. Only one node can use a directory at a time.
     pub data_dir: String,
-    /// Address that both ports listen on.
+    /// IP address on which both ports listen.
     pub listen_addr: String,
     /// Port of the REST API and the console.
     pub rest_port: u16,
-    /// Address that peers and clients reach this node by. Without it: a specific `listen_addr`, else the entry of
-    /// `peers` that is this machine's, else the source address toward the peers when it is the same for all. On loopback only if
-    /// all peers are there.
+    /// IP address that peers and clients use to reach this node. If unset, the node uses `listen_addr` unless it is a
+    /// wildcard, then this machine's entry in `peers`, then the source address of the route to the peers if it is the
+    /// same for all of them. A loopback address is allowed only if all peers are on loopback.
     pub advertise_addr: Option<String>,
-    /// A daemon without a heartbeat for so long is killed and restarted.
+    /// Time without a heartbeat after which a daemon is killed and restarted.
     pub hang_limit_ms: u64,
-    /// How long a graceful stop may take, after `drain_ms`, before what is left is killed; with more than 20,000 together the unit's
-    /// `TimeoutStopSec` has to grow with them.
+    /// Time allowed for a graceful shutdown after `drain_ms`. Daemons that are still running are then killed. If the
+    /// two settings add up to more than 20,000, increase `TimeoutStopSec` in the systemd unit accordingly.
     pub stop_limit_ms: u64,
-    /// How long a node that is asked to stop goes on serving while `/readyz` answers 503, so that load balancers send requests
-    /// elsewhere: the interval of their checks times the failures that they count. Only if `/readyz` was polled regularly in the
-    /// last minute. Since 0.2.
+    /// Time for which a stopping node keeps serving while `/readyz` returns 503, so that load balancers can redirect
+    /// traffic. Set it to their health check interval multiplied by their failure threshold. Applies only if `/readyz`
+    /// was polled regularly in the last minute. Since 0.2.
     pub drain_ms: u64,
-    /// Sites whose pages may use the REST API from a browser, as in `["https://app.example"]`, or `["*"]`. Requests of others are refused.
-    /// Since 0.2.
+    /// Origins that may call the REST API from a browser (CORS), such as `["https://app.example"]` or `["*"]`. Requests
+    /// from other origins are rejected. Since 0.2.
     pub origins: Vec<String>,
-    /// Whether the list of slow requests has their keys, each up to its last `/`, and the console the borders of partitions. Since 0.2.
+    /// Whether the list of slow requests shows keys (up to their last `/`) and the console shows partition boundaries.
+    /// Since 0.2.
     pub show_keys: bool,
     /// Whether each daemon runs in a [sandbox](sandbox.md). Since 0.2.
     pub sandbox: bool,
-    /// Further files and directories that daemons may read in their sandboxes, for example for a preloaded library. Since 0.2.
+    /// Additional files and directories that sandboxed daemons may read, for example for a preloaded library. Since
+    /// 0.2.
     pub sandbox_reads: Vec<String>,
 }
 impl Default for Server {
@@ -81,49 +84,57 @@ impl Default for Server {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Cluster {
-    /// Whether the node is part of a cluster of several nodes. Absent or false: a cluster of this node alone.
+    /// Whether the node is part of a multi-node cluster. If false or unset, it runs as a single-node cluster.
     pub enabled: bool,
-    /// The node's name in the cluster; without it the host name.
+    /// Name of this node in the cluster. Defaults to the host name.
     pub node_id: Option<String>,
-    /// `host:port` of the other nodes' `consensus_port`, the same for all who dial them; this node itself may be listed or not. Only
-    /// with `enabled`.
+    /// Addresses of the other nodes as `host:port`, where the port is their `consensus_port`. Each address must be the
+    /// same from every node. Listing this node is optional. Requires `enabled`.
     pub peers: Vec<String>,
-    /// Port of gRPC and of the peers; 0, any free one, only for a node alone.
+    /// Port for gRPC clients and peer traffic. 0 selects any free port and is allowed only on a standalone node.
     pub consensus_port: u16,
-    /// The smallest number of nodes that form a cluster. With `placement = "spread"` also the number of nodes that hold each partition.
+    /// Minimum number of nodes needed to form a cluster. With `placement = "spread"`, also the number of replicas of
+    /// each partition.
     pub replication_factor: u32,
-    /// `"everywhere"`: each member has a replica of each partition. `"spread"`: `replication_factor` of them have. It takes effect when the files of all
-    /// members say the same, like `split_bytes`. Since 0.2; how: [partitions](partitions.md).
+    /// Replica placement. With `"everywhere"`, every member holds every partition. With `"spread"`, each partition is
+    /// held by `replication_factor` members. Like `split_bytes`, it takes effect once all members are configured with
+    /// the same value. See [partitions](partitions.md). Since 0.2.
     pub placement: Placement,
-    /// A partition with more bytes of keys and values is split in the middle; 0: never. A transaction whose keys are then in two partitions is refused.
-    /// Since 0.2.
+    /// Total size of keys and values above which a partition is split in half. 0 disables automatic splits. After a
+    /// split, transactions whose keys span two partitions are rejected. Since 0.2.
     pub split_bytes: u64,
-    /// With `placement = "spread"`: the replicas of a node that is away for so long are made anew on others. Since 0.2.
+    /// Time for which a node may be offline before its replicas are recreated on other nodes. Applies only with
+    /// `placement = "spread"`. Since 0.2.
     pub heal_after_ms: u64,
-    /// Whether the cluster tolerates nodes that lie. It needs 7 nodes, is the same on all, and cannot be changed once the cluster has formed. Since
-    /// 0.2; how: [BFT mode](bft.md).
+    /// Whether the cluster tolerates Byzantine nodes. Requires at least 7 nodes, must be the same on all of them, and
+    /// cannot be changed once the cluster has formed. See [BFT mode](bft.md). Since 0.2.
     pub bft_mode: bool,
-    /// Whether nodes on one network segment find each other by multicast DNS, without `peers`. For trusted networks: whoever is on the segment can
-    /// be among the nodes that form the cluster. Since 0.2; how: [discovery](discovery.md).
+    /// Whether nodes on the same network segment discover each other through multicast DNS, without `peers`. Use it
+    /// only on trusted networks, because any host on the segment can become an initial member. See
+    /// [discovery](discovery.md). Since 0.2.
     pub auto_discover: bool,
-    /// Only nodes with the same name discover each other, so that several clusters can share a segment. The console shows it, if it is not the default. Since 0.2.
+    /// Name of the cluster. Nodes discover each other only if their cluster names match, so several clusters can share
+    /// a network segment. The console shows the name unless it is the default. Since 0.2.
     pub name: String,
-    /// Interval of a leader's heartbeats; 0 (since 0.2): half of `election_timeout_min_ms`. An answer that takes longer does not count.
+    /// Interval between leader heartbeats. Heartbeat responses that take longer are ignored. 0 (since 0.2) means half
+    /// of `election_timeout_min_ms`.
     pub heartbeat_ms: u64,
-    /// Shortest time without a leader before an election.
+    /// Minimum time without contact with a leader before a node starts an election.
     pub election_timeout_min_ms: u64,
-    /// Longest time without a leader before an election; also the leader's lease.
+    /// Maximum time without contact with a leader before a node starts an election. Also the duration of the leader
+    /// lease.
     pub election_timeout_max_ms: u64,
-    /// A node whose wall clock is ahead of a majority's by more than this leads nothing (`CLOCK_AHEAD`). In BFT mode 1,000 at most.
+    /// Maximum tolerated clock offset. A node whose wall clock is further ahead of the majority cannot be a leader
+    /// (`CLOCK_AHEAD`). At most 1,000 in BFT mode.
     pub max_clock_offset_ms: u64,
 }
-/// Which nodes have a partition.
+/// The policy for placing the replicas of a partition.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Placement {
-    /// All members.
+    /// Every member holds a replica.
     Everywhere,
-    /// `cluster.replication_factor` of them.
+    /// `cluster.replication_factor` members hold a replica.
     Spread,
 }
 
@@ -149,7 +160,7 @@ impl Default for Cluster {
     }
 }
 impl Cluster {
-    /// Interval of a leader's heartbeats, with the default of `heartbeat_ms` filled in.
+    /// Returns the effective heartbeat interval, resolving `heartbeat_ms = 0` to its default.
     pub fn heartbeat_interval_ms(&self) -> u64 {
         match self.heartbeat_ms {
             0 => self.election_timeout_min_ms / 2,
@@ -162,52 +173,60 @@ impl Cluster {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Storage {
-    /// Storage shards, each with a log of its own: 0 or 1, since in this version all partitions of a node share one.
+    /// Number of storage shards, each with its own log. Must be 0 or 1, because in this version all partitions of a
+    /// node share one shard.
     pub shards: u32,
-    /// Readers; each serves all groups, and goes on with short reads beside up to three long ones.
+    /// Number of storage readers. Each reader serves all groups, and keeps serving short reads while up to three long
+    /// reads are running.
     pub readers: u32,
-    /// Size of a log segment; segments are pre-written and recycled.
+    /// Size of a log segment. Segments are preallocated and recycled.
     pub segment_bytes: u64,
-    /// Bytes of log files kept per shard; older entries are deleted once a snapshot has them. Never more than some 40,000
-    /// entries. For a member that is catching up the leader keeps what it lacks: while it gets a snapshot, after that until it
-    /// makes no progress for 30 s, and while it acknowledges more slowly than others write. That ends when the log has 32 times
-    /// these bytes, or as much as there is data if that is more, or 2,000,000 entries, of which each takes storaged some 150
-    /// bytes of memory; and, beyond these bytes, when its files leave less of the disk free than they take.
+    /// Size of the log retained per shard, up to about 40,000 entries. Older entries are deleted once a snapshot covers
+    /// them. The leader also retains the entries that a lagging member needs: while the member receives a snapshot,
+    /// afterwards until it makes no progress for 30 s, and while it acknowledges entries more slowly than they are
+    /// written. This extra retention stops when the log reaches 32 times this setting or the size of the data,
+    /// whichever is larger; when it reaches 2,000,000 entries (each uses about 150 bytes of memory in storaged); or
+    /// when it exceeds both this setting and the remaining free disk space.
     pub log_retain_bytes: u64,
-    /// Recent log entries kept in memory: so many bytes by storaged, and half of that for each partition by consensusd.
+    /// Size of the cache of recent log entries in storaged. consensusd caches up to half this amount for each
+    /// partition.
     pub log_cache_bytes: u64,
-    /// Applied bytes that may be in memory only; after a crash they are applied again from the log.
+    /// Maximum amount of applied data that is not yet flushed to disk. After a crash it is replayed from the log.
     pub unflushed_bytes_max: u64,
-    /// Block cache of the state machines. While they are written to, keys take up to half as much again, each with its last value.
+    /// Size of the block cache of the state machines. Under write load, up to 50% more memory is used to cache keys
+    /// with their latest values.
     pub cache_bytes: u64,
-    /// How long older versions of keys are kept for reads of the past, in logged time; an eighth longer at most. At least 1,000,
-    /// and longer than a scan that has to finish beside writes: all its pages are read at one revision.
+    /// Time for which old versions of keys are retained for historical reads, measured in logged time. They may be
+    /// retained up to one eighth longer. At least 1,000. Set it above the duration of the longest scan that runs
+    /// concurrently with writes, because all pages of a scan are read at one revision.
     pub history_ms: u64,
-    /// Data bytes beyond which commands that grow the store are refused; 0: no quota.
+    /// Storage quota. When the data exceeds it, commands that would grow the store are rejected. 0 disables the quota.
     pub quota_bytes: u64,
-    /// Bytes of TamperLock's newest leaves that a group keeps, 50 a write. Older writes get no new receipt. At least 65,536.
+    /// Space that each group uses for its most recent TamperLock leaves, at 50 bytes per write. No new receipts can be
+    /// issued for older writes. At least 65,536.
     pub proofs_bytes: u64,
-    /// Time between two seals, for which each node reads all its data: 1,000 or more. 0: only when a seal is asked for, or a new copy needs one.
+    /// Interval between TamperLock seals. Every node reads all its data to compute a seal. At least 1,000, or 0 to seal
+    /// only on request or when a new replica needs a seal.
     pub seal_interval_ms: u64,
-    /// A flush that takes longer marks the disk as stalled.
+    /// Flush duration above which the disk is marked as stalled.
     pub stall_limit_ms: u64,
-    /// How the log is written: `io_uring`, by `threads`, or `auto`: over io_uring where the system allows it, else by threads. What that
-    /// costs: [containers](containers.md#without-io_uring). Since 0.2.
+    /// I/O backend for log writes: `io_uring`, `threads` or `auto`. `auto` uses io_uring if the system allows it, and
+    /// threads otherwise. See [containers](containers.md#without-io_uring) for the performance impact. Since 0.2.
     pub io: StorageIo,
 }
-/// How the log is written, as asked for.
+/// The configured I/O backend for log writes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum StorageIo {
-    /// Over io_uring where it is to be had, else by threads.
+    /// Use io_uring if it is available, and threads otherwise.
     Auto,
-    /// Over io_uring, or not at all.
+    /// Use io_uring, and fail if it is unavailable.
     IoUring,
-    /// By threads.
+    /// Use threads.
     Threads,
 }
 impl StorageIo {
-    /// The word in the configuration file.
+    /// Returns the value as it is written in the configuration file.
     pub fn as_str(self) -> &'static str {
         match self {
             StorageIo::Auto => "auto",
@@ -236,20 +255,21 @@ impl Default for Storage {
     }
 }
 
-/// `[ipc]`: capacities are powers of two.
+/// `[ipc]`: ring sizes, which must be powers of two.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Ipc {
-    /// Each ring of the log lane between consensusd and a storage shard.
+    /// Size of each ring of the log channel between consensusd and a storage shard.
     pub log_ring_bytes: u64,
-    /// Each ring of the client lane between gatewayd and consensusd.
+    /// Size of each ring of the client channel between gatewayd and consensusd.
     pub client_ring_bytes: u64,
-    /// Each ring of the peer lane between gatewayd and consensusd.
+    /// Size of each ring of the peer channel between gatewayd and consensusd.
     pub peer_ring_bytes: u64,
-    /// Each ring of the bulk lane between gatewayd and consensusd; one that is set smaller than `peer_ring_bytes` is as large as
-    /// that. A quarter of it must hold the largest stored key with its value.
+    /// Size of each ring of the bulk channel between gatewayd and consensusd. If `peer_ring_bytes` is larger, that size
+    /// is used instead. The largest stored key-value pair must fit in a quarter of the ring.
     pub bulk_ring_bytes: u64,
-    /// Each ring between gatewayd and a reader thread. A quarter of it must hold the largest stored key with its value.
+    /// Size of each ring between gatewayd and a reader thread. The largest stored key-value pair must fit in a quarter
+    /// of the ring.
     pub read_ring_bytes: u64,
 }
 impl Default for Ipc {
@@ -268,36 +288,43 @@ impl Default for Ipc {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Limits {
-    /// Longest key; 32,000 at most.
+    /// Maximum key length. At most 32,000.
     pub key_bytes_max: u64,
-    /// Largest value of a request. Together with `key_bytes_max` no more than `request_bytes_max`, so that 7,340,032 less the key is the
-    /// most; `--check` says which rings have to grow with it. Larger values that are stored already stay, and the rings must still hold them.
+    /// Maximum size of a value in a request. This setting plus `key_bytes_max` must not exceed `request_bytes_max`, so
+    /// the upper bound is 7,340,032 minus `key_bytes_max`. If you raise it, `--check` reports which rings must grow. If
+    /// you lower it, larger values that are already stored remain and must still fit in the rings.
     pub value_bytes_max: u64,
-    /// Largest request, all keys and values together; 7,340,032 at most.
+    /// Maximum total size of the keys and values in a request. At most 7,340,032.
     pub request_bytes_max: u64,
-    /// Most operations in a transaction; 4,096 at most.
+    /// Maximum number of operations in a transaction. At most 4,096.
     pub txn_operations_max: u64,
-    /// Most items in one page of a scan; 1,000,000 at most.
+    /// Maximum number of items in one page of a scan. At most 1,000,000.
     pub page_items_max: u64,
-    /// Most bytes in one page of a scan; from 1,024 to 2,097,152.
+    /// Maximum size of one page of a scan. Between 1,024 and 2,097,152.
     pub page_bytes_max: u64,
-    /// Client requests in flight on a node; more get OVERLOADED. 1,048,576 at most.
+    /// Maximum number of client requests in flight on a node. Further requests fail with `OVERLOADED`. At most
+    /// 1,048,576.
     pub requests_in_flight_max: u64,
-    /// While even the fastest request takes longer than this, and four times longer than on a quiet node, fewer are served at
-    /// once and more get OVERLOADED; 0: never. 60,000 at most.
+    /// Latency target for load shedding. While even the fastest request exceeds both this target and four times the
+    /// latency of an idle node, the node serves fewer requests concurrently and rejects the excess with `OVERLOADED`. 0
+    /// disables this behaviour. At most 60,000.
     pub queueing_target_ms: u64,
-    /// Open client connections on a node, per port; 1,048,576 at most.
+    /// Maximum number of open client connections on each port of a node. At most 1,048,576.
     pub connections_max: u64,
-    /// Longest `timeout_ms` that a client may ask for; at least 5,000, the default of clients, and 3,600,000 at most. An answer of which a client reads
-    /// nothing for so long is given up.
+    /// Maximum `timeout_ms` that a client may request. The node also abandons a response if the client reads none of it
+    /// for this long. Between 5,000 (the client default) and 3,600,000.
     pub timeout_ms_max: u64,
-    /// Live idempotency keys; beyond them new keyed requests get OVERLOADED. 4,294,967,296 at most.
+    /// Maximum number of unexpired idempotency keys. At the limit, requests with a new idempotency key fail with
+    /// `OVERLOADED`. At most 4,294,967,296.
     pub idempotency_keys_max: u64,
-    /// How long an idempotency key is kept, in logged time; at least twice `timeout_ms_max`, and 86,400,000 at most.
+    /// Time for which an idempotency key is retained, measured in logged time. At least twice `timeout_ms_max`, and at
+    /// most 86,400,000.
     pub idempotency_ttl_ms: u64,
-    /// How long an unused gateway session is kept, in logged time; at least 120,000 and twice `timeout_ms_max`, and 86,400,000 at most.
+    /// Time for which an idle gateway session is retained, measured in logged time. Between 120,000 and 86,400,000, and
+    /// at least twice `timeout_ms_max`.
     pub session_ttl_ms: u64,
-    /// Watches on a node, waits for locks included; more get OVERLOADED. 1,048,576 at most. Since 0.2.
+    /// Maximum number of watches on a node, including requests that wait for a lock. Further watches fail with
+    /// `OVERLOADED`. At most 1,048,576. Since 0.2.
     pub watches_max: u64,
 }
 impl Default for Limits {
@@ -325,10 +352,10 @@ impl Default for Limits {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Log {
-    /// `error`, `warn`, `info`, `debug`, `off`, or a filter such as `warn,consensusd=debug`; parts that a filter does not name
-    /// log at `info`. `trace` is `debug` in released executables. At most 1,024 bytes.
+    /// Log level: `error`, `warn`, `info`, `debug`, `off`, or a filter such as `warn,consensusd=debug`. Components that
+    /// a filter does not cover log at `info`. Release builds treat `trace` as `debug`. At most 1,024 bytes.
     pub level: String,
-    /// `text` or `json`.
+    /// Log format: `text` or `json`.
     pub format: String,
 }
 impl Default for Log {
@@ -341,30 +368,32 @@ impl Default for Log {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Tls {
-    /// `off`; `permissive`: both ports take connections with and without TLS; `required`: only health checks are answered without. Since 0.2, like all
-    /// of this section; how: [TLS](tls.md).
+    /// TLS mode: `off`, `permissive` (both ports accept TLS and plaintext connections) or `required` (only health
+    /// checks are served in plaintext). See [TLS](tls.md). Since 0.2.
     pub mode: TlsMode,
-    /// The node's key, its certificate and the CAs, in one PEM file. A new one is in use within two seconds.
+    /// PEM file that contains the node's private key, its certificate and the CA certificates. Changes to the file take
+    /// effect within two seconds. Since 0.2.
     pub file: String,
-    /// Another key with its certificate, which clients are shown; for example of a CA that browsers know.
+    /// PEM file with a separate key and certificate to present to clients, for example one issued by a CA that browsers
+    /// trust. Since 0.2.
     pub public_file: Option<String>,
 }
 
-/// Which connections a node takes and makes.
+/// The kinds of connection that a node accepts and opens.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum TlsMode {
-    /// Plain ones.
+    /// Plaintext connections only.
     #[default]
     Off,
-    /// Both.
+    /// Both plaintext and TLS connections.
     Permissive,
-    /// Encrypted ones.
+    /// TLS connections only.
     Required,
 }
 
 impl TlsMode {
-    /// The word in the configuration file.
+    /// Returns the value as it is written in the configuration file.
     pub fn as_str(self) -> &'static str {
         match self {
             TlsMode::Off => "off",
@@ -384,10 +413,11 @@ impl Default for Tls {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Audit {
-    /// The [audit log](audit.md). Without it: `/var/log/mareedb/audit.jsonl` under the unit, else the node's own log. Since 0.2, like all of this section.
+    /// Path of the [audit log](audit.md). If unset, events go to `/var/log/mareedb/audit.jsonl` under the systemd unit,
+    /// and to the node's regular log otherwise. Since 0.2.
     pub file: Option<String>,
-    /// Reads and writes of keys with one of these prefixes are logged, too.
+    /// Key prefixes whose reads and writes are also audited. Since 0.2.
     pub prefixes: Vec<String>,
-    /// Whether a request that is to be logged is refused while `file` cannot be written.
+    /// Whether to reject audited requests while `file` cannot be written. Since 0.2.
     pub strict: bool,
 }

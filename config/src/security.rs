@@ -1,4 +1,4 @@
-//! Checks the settings of TLS, of the audit log and of the sandboxes. Whether their files are fit, the node finds out.
+//! Validates the TLS, audit log and sandbox settings. The node checks the files that they refer to when it uses them.
 
 use crate::schema::Config;
 use crate::validate::{Findings, add_finding};
@@ -12,10 +12,10 @@ pub(crate) fn check_security(config: &Config, findings: &mut Findings) {
         ("server.sandbox_reads", &config.server.sandbox_reads),
     ] {
         for path in paths.iter().filter(|path| !path.starts_with('/')) {
-            add_finding(findings, key, format!("has '{path}': a path that begins with / is wanted"));
+            add_finding(findings, key, format!("'{path}' must be an absolute path"));
         }
     }
     if audit.strict && audit.file.is_none() {
-        add_finding(findings, "audit.strict", "needs audit.file: the node's own log drops lines when it is not read");
+        add_finding(findings, "audit.strict", "requires audit.file, because the node's regular log drops lines when its reader falls behind");
     }
 }

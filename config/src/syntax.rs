@@ -1,30 +1,32 @@
-//! Common syntax errors: values without quotes, YAML, JSON, quotes of word processors. Each is explained, and corrected where
-//! possible, so that the rest of the file is checked at the same time. A file with a syntax error is refused all the same.
+//! Explains common syntax errors: unquoted values, YAML, JSON and typographic quotes.
+//!
+//! Errors are corrected in memory where possible, so that the rest of the file is validated in the same run. A file
+//! with a syntax error is still rejected.
 
 use crate::problems::Problem;
 use toml_edit::Document;
 
-/// Most syntax errors that are reported.
+/// Maximum number of syntax errors to report.
 const ERRORS_MAX: usize = 20;
-/// Quotes of word processors, which TOML does not know.
+/// Typographic quotes, which word processors insert and TOML does not accept.
 const CURLY_QUOTES: [char; 8] = ['“', '”', '„', '‟', '‘', '’', '«', '»'];
 
-/// A text after syntax errors were corrected or left out.
+/// A document whose invalid lines have been corrected or dropped.
 pub(crate) struct Parsed {
     pub(crate) document: Document<String>,
     /// The corrected text, which the document's spans refer to.
     pub(crate) text: String,
-    /// `false`: a line could not be corrected and is left out, so that nobody knows what is missing.
+    /// False if a line could not be corrected and was dropped, in which case any setting may be missing.
     pub(crate) complete: bool,
 }
 
-/// Parses a text, and reports each line that is no TOML. `None`: no more of it can be parsed.
+/// Parses `text` and reports each line that is not valid TOML. Returns `None` if the parser cannot recover.
 pub(crate) fn parse(text: &str, problems: &mut Vec<Problem>) -> Option<Parsed> {
     if text.trim_start().starts_with('{') {
         problems.push(Problem {
             line: Some(1),
             key: String::new(),
-            message: "this is TOML, no JSON: a section is [name], a setting is name = value".to_owned(),
+            message: "expected TOML, found JSON: write sections as [name] and settings as name = value".to_owned(),
         });
         return None;
     }
@@ -66,28 +68,28 @@ pub(crate) fn parse(text: &str, problems: &mut Vec<Problem>) -> Option<Parsed> {
     None
 }
 
-/// What is wrong with a line, and the corrected line if it is known.
+/// Returns an explanation of the syntax error in a line, and the corrected line if it can be guessed.
 fn diagnose(line: &str) -> Option<(String, Option<String>)> {
     if line.contains(CURLY_QUOTES) {
         let corrected = line.replace(CURLY_QUOTES, "\"");
-        let message = format!("has quotes of a word processor: write {}", corrected.trim());
+        let message = format!("contains typographic quotes: write {}", corrected.trim());
         return Some((message, Some(corrected)));
     }
     let Some((key, value)) = line.split_once('=') else {
         let (key, value) = line.split_once(':')?;
         let message = match value.trim() {
-            "" => format!("this is TOML, no YAML: a section is [{}]", key.trim()),
-            value => format!("this is TOML, no YAML: write {} = {value}", key.trim()),
+            "" => format!("expected TOML, found YAML: write the section as [{}]", key.trim()),
+            value => format!("expected TOML, found YAML: write {} = {value}", key.trim()),
         };
         return Some((message, None));
     };
     let (key, value) = (key.trim(), value.split('#').next()?.trim());
     let corrected = correct(value)?;
     let line = format!("{key} = {corrected}");
-    Some((format!("{value} is no value of TOML: write {line}"), Some(line)))
+    Some((format!("{value} is not a valid TOML value: write {line}"), Some(line)))
 }
 
-/// The TOML of a value that was probably meant.
+/// Guesses the intended value and returns it as TOML.
 fn correct(value: &str) -> Option<String> {
     if value.is_empty() || value.contains(['"', '\'', '\\']) {
         return None;
@@ -105,7 +107,7 @@ fn correct(value: &str) -> Option<String> {
     })
 }
 
-/// Bytes of a size with a unit such as `64MiB`: settings are in bytes.
+/// Converts a size such as `64MiB` to bytes, the unit that settings use.
 fn bytes(text: &str) -> Option<u64> {
     let digits = text.find(|c: char| !c.is_ascii_digit())?;
     let (number, unit) = text.split_at(digits);
@@ -118,7 +120,7 @@ fn bytes(text: &str) -> Option<u64> {
     number.parse::<u64>().ok()?.checked_mul(1 << shift)
 }
 
-/// A boolean, also from `yes`, `on`, `1` and their opposites.
+/// Parses a boolean, also accepting `yes`, `on`, `1` and their opposites.
 fn flag(text: &str) -> Option<bool> {
     match text.to_ascii_lowercase().as_str() {
         "true" | "yes" | "on" | "1" => Some(true),
@@ -127,7 +129,7 @@ fn flag(text: &str) -> Option<bool> {
     }
 }
 
-/// Values of other types that `value` may have been meant as.
+/// Returns plausible conversions of `value` to other types.
 pub(crate) fn other_types(value: &toml::Value) -> Vec<toml::Value> {
     use toml::Value::{Array, Boolean, Float, Integer, String};
     match value {

@@ -1,4 +1,4 @@
-//! Checks what the types of the schema cannot: ranges, formats, and settings that depend on each other.
+//! Validates the constraints that the schema's types cannot express: ranges, formats and dependencies between settings.
 
 use crate::addresses::{check_loopback, peer_problem};
 use crate::bounds::{self, BFT_VALIDATORS_MIN};
@@ -6,23 +6,25 @@ use crate::level::check_level;
 use crate::schema::{Cluster, Config, Ipc, Limits, Server, Storage};
 use std::net::IpAddr;
 
-/// Smaller partitions would cost more than they hold.
+/// Minimum `cluster.split_bytes`. The overhead of a smaller partition would exceed its data.
 const SPLIT_BYTES_MIN: u64 = 64 << 10;
-/// A node counts as offline after 1.5 s.
+/// Minimum `cluster.heal_after_ms`. It takes 1.5 s before a node is considered offline.
 const HEAL_AFTER_MS_MIN: u64 = 2_000;
-/// Bytes that a message needs beside the request that it carries.
+/// Space that a message needs in addition to the request that it carries.
 pub const MESSAGE_EXTRA_BYTES: u64 = 64 << 10;
 const OUTCOME_BYTES_MAX: u64 = bounds::OUTCOME_BYTES_MAX as u64;
 const NAME_BYTES_MAX: usize = 63;
-/// Default timeout of clients: 5,000 by the API, a little less by the command line client.
+/// Minimum `limits.timeout_ms_max`. It must cover the default timeout, which is 5,000 in the API and slightly less in
+/// the CLI.
 const TIMEOUT_MS_MIN: u64 = 5_000;
-/// Pages of a scan are read at one revision, which must stay readable between two of them while others write.
+/// Minimum `storage.history_ms`. All pages of a scan are read at one revision, which must remain readable between pages
+/// despite concurrent writes.
 const HISTORY_MS_MIN: u64 = 1_000;
 
-/// Problems without their lines: `section.key`, and what is wrong.
+/// Problems as pairs of `section.key` and message, without line numbers.
 pub(crate) type Findings = Vec<(String, String)>;
 
-/// Checks a whole configuration, and returns everything that is wrong.
+/// Validates a configuration and returns all problems found.
 pub(crate) fn validate(config: &Config) -> Findings {
     let mut findings = Findings::new();
     check_server(&config.server, &mut findings);
@@ -33,7 +35,7 @@ pub(crate) fn validate(config: &Config) -> Findings {
     check_level(&config.log.level, &mut findings);
     crate::security::check_security(config, &mut findings);
     if !["text", "json"].contains(&config.log.format.as_str()) {
-        add_finding(&mut findings, "log.format", format!("is '{}': text or json", config.log.format));
+        add_finding(&mut findings, "log.format", format!("is '{}', but must be text or json", config.log.format));
     }
     findings
 }
@@ -44,19 +46,19 @@ pub(crate) fn add_finding(findings: &mut Findings, key: &str, message: impl Into
 
 fn check_range(findings: &mut Findings, key: &str, value: u64, from: u64, to: u64) {
     if value < from || value > to {
-        add_finding(findings, key, format!("is {value}: from {from} to {to}"));
+        add_finding(findings, key, format!("is {value}, but must be between {from} and {to}"));
     }
 }
 
 fn check_server(server: &Server, findings: &mut Findings) {
     if !server.data_dir.starts_with('/') {
-        add_finding(findings, "server.data_dir", format!("is '{}': an absolute path is wanted", server.data_dir));
+        add_finding(findings, "server.data_dir", format!("is '{}', but must be an absolute path", server.data_dir));
     }
     if server.listen_addr.parse::<IpAddr>().is_err() {
         add_finding(
             findings,
             "server.listen_addr",
-            format!("is '{}': an IP address is wanted; 0.0.0.0 listens on all of this machine", server.listen_addr),
+            format!("is '{}', but must be an IP address; use 0.0.0.0 to listen on all interfaces", server.listen_addr),
         );
     }
     if let Some(addr) = &server.advertise_addr {
@@ -64,12 +66,12 @@ fn check_server(server: &Server, findings: &mut Findings) {
             Err(_) => add_finding(
                 findings,
                 "server.advertise_addr",
-                format!("is '{addr}': an IP address without a port is wanted"),
+                format!("is '{addr}', but must be an IP address without a port"),
             ),
             Ok(addr) if addr.is_unspecified() => add_finding(
                 findings,
                 "server.advertise_addr",
-                "is no address that others can reach: name one of this machine's",
+                "is a wildcard address, which other nodes cannot reach: use a specific address of this machine",
             ),
             Ok(_) => {}
         }
@@ -82,13 +84,13 @@ fn check_server(server: &Server, findings: &mut Findings) {
             add_finding(
                 findings,
                 "server.origins",
-                format!("'{origin}' is no site: https://HOST or http://HOST:PORT is wanted, without a path, or *"),
+                format!("'{origin}' is not a valid origin: expected https://HOST or http://HOST:PORT without a path, or *"),
             );
         }
     }
 }
 
-/// Whether a text is an origin as browsers send it, since it is compared letter by letter, or `*`.
+/// Returns whether `text` is `*` or an origin in the form that browsers send. Origins are compared exactly.
 fn is_origin(text: &str) -> bool {
     let host = text.strip_prefix("https://").or_else(|| text.strip_prefix("http://"));
     text == "*"
@@ -109,14 +111,14 @@ fn check_cluster(config: &Config, findings: &mut Findings) {
         add_finding(
             findings,
             "cluster.consensus_port",
-            format!("is {}, as server.rest_port: two ports are wanted", cluster.consensus_port),
+            format!("is {}, but must differ from server.rest_port", cluster.consensus_port),
         );
     }
     if cluster.enabled && cluster.consensus_port == 0 {
         add_finding(
             findings,
             "cluster.consensus_port",
-            "is 0: from 1 to 65535, since the other nodes dial it; 0 is only for a node alone",
+            "is 0, but must be between 1 and 65535 so that peers can connect; 0 is allowed only on a standalone node",
         );
     }
     check_peers(cluster, findings);
@@ -129,16 +131,16 @@ fn check_cluster(config: &Config, findings: &mut Findings) {
 fn check_bft(cluster: &Cluster, findings: &mut Findings) {
     let (peers, others) = (cluster.peers.len(), BFT_VALIDATORS_MIN - 1);
     let why = if !cluster.enabled {
-        "is true, and cluster.enabled is not: BFT mode needs a cluster".to_owned()
+        "requires cluster.enabled = true".to_owned()
     } else if cluster.auto_discover {
-        "is true, as cluster.auto_discover: whoever is on the network could become a validator. List the nodes in cluster.peers".to_owned()
+        "cannot be combined with cluster.auto_discover, because any host on the network could become a validator. List the nodes in cluster.peers instead".to_owned()
     } else if peers < others {
         format!(
-            "needs at least {BFT_VALIDATORS_MIN} nodes (3f+1, so that f = 2 may lie), and cluster.peers has {peers} addresses: list {others} or more, or leave the key out"
+            "needs at least {BFT_VALIDATORS_MIN} nodes (3f+1, to tolerate f = 2 Byzantine nodes), but cluster.peers has {peers} addresses: list {others} or more, or remove bft_mode"
         )
     } else if cluster.max_clock_offset_ms > bounds::BFT_CLOCK_OFFSET_MS_MAX {
         format!(
-            "is true, and cluster.max_clock_offset_ms is above {}: a node that lies about the time could end leases early",
+            "requires cluster.max_clock_offset_ms to be at most {}; otherwise a node that reports a false time could expire leases early",
             bounds::BFT_CLOCK_OFFSET_MS_MAX
         )
     } else {
@@ -154,7 +156,7 @@ fn check_name(name: Option<&str>, key: &str, findings: &mut Findings) {
             && name.chars().all(|c| c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '.'))
     };
     if let Some(name) = name.filter(|name| !is_valid(name)) {
-        let wanted = format!("is '{name}': 1 to {NAME_BYTES_MAX} letters, digits, - _ . are wanted");
+        let wanted = format!("is '{name}', but must consist of 1 to {NAME_BYTES_MAX} letters, digits, hyphens, underscores or dots");
         add_finding(findings, key, wanted);
     }
 }
@@ -166,19 +168,19 @@ fn check_peers(cluster: &Cluster, findings: &mut Findings) {
             add_finding(
                 findings,
                 "cluster.peers",
-                format!("'{peer}' {why}; HOST:PORT is wanted, for example 192.168.1.11:7001"),
+                format!("'{peer}' {why}; expected HOST:PORT, for example 192.168.1.11:7001"),
             );
         } else if seen.contains(&peer) {
-            add_finding(findings, "cluster.peers", format!("'{peer}' stands there twice"));
+            add_finding(findings, "cluster.peers", format!("'{peer}' is listed twice"));
         }
         seen.push(peer);
     }
-    // A node alone splits, too.
+    // A standalone node also splits partitions.
     if (1..SPLIT_BYTES_MIN).contains(&cluster.split_bytes) {
         add_finding(
             findings,
             "cluster.split_bytes",
-            format!("is {}: 0, or {SPLIT_BYTES_MIN} at least; 268435456 (256 MiB) suits most", cluster.split_bytes),
+            format!("is {}, but must be 0 or at least {SPLIT_BYTES_MIN}; 268435456 (256 MiB) suits most workloads", cluster.split_bytes),
         );
     }
     if !cluster.enabled {
@@ -186,16 +188,14 @@ fn check_peers(cluster: &Cluster, findings: &mut Findings) {
             add_finding(
                 findings,
                 "cluster.enabled",
-                "is not true, and cluster.peers lists nodes: set it to true, or this node makes a cluster of itself alone for ever; \
-                 for that, leave out peers",
+                "must be true when cluster.peers is set; otherwise this node would permanently form its own cluster. To run a standalone node, remove peers",
             );
         }
         if cluster.auto_discover {
             add_finding(
                 findings,
                 "cluster.enabled",
-                "is not true, and cluster.auto_discover is: set both, or this node makes a cluster of itself alone for ever; for that, leave out \
-                 auto_discover",
+                "must be true when cluster.auto_discover is set; otherwise this node would permanently form its own cluster. To run a standalone node, remove auto_discover",
             );
         }
         return;
@@ -204,17 +204,17 @@ fn check_peers(cluster: &Cluster, findings: &mut Findings) {
         add_finding(
             findings,
             "cluster.placement",
-            "is \"spread\", and in BFT mode there is one partition, which each validator has: leave it out",
+            "cannot be \"spread\" in BFT mode, where every validator holds the only partition: remove the setting",
         );
     }
     if cluster.bft_mode && cluster.split_bytes > 0 {
-        add_finding(findings, "cluster.split_bytes", "is set, and in BFT mode there is one partition: leave it out");
+        add_finding(findings, "cluster.split_bytes", "is not supported in BFT mode, which has only one partition: remove the setting");
     }
     if cluster.heal_after_ms < HEAL_AFTER_MS_MIN {
         add_finding(
             findings,
             "cluster.heal_after_ms",
-            format!("is {}: {HEAL_AFTER_MS_MIN} at least, and longer than a restart takes", cluster.heal_after_ms),
+            format!("is {}, but must be at least {HEAL_AFTER_MS_MIN} and should exceed the time needed to restart a node", cluster.heal_after_ms),
         );
     }
     if cluster.replication_factor == 0 || cluster.replication_factor > 7 || cluster.replication_factor.is_multiple_of(2)
@@ -223,18 +223,19 @@ fn check_peers(cluster: &Cluster, findings: &mut Findings) {
             findings,
             "cluster.replication_factor",
             format!(
-                "is {}: 1, 3, 5 or 7; an even number bears no more failures than the one below",
+                "is {}, but must be 1, 3, 5 or 7; an even number tolerates no more failures than the odd number below it",
                 cluster.replication_factor
             ),
         );
     }
 }
 
-/// Why a node that has no cluster yet would never find another one, as a problem of the file. Peers may be incomplete, as long as somebody is listed.
+/// Returns a problem (`section.key` and message) if a new node would have no way to find other nodes. The peer list may
+/// be incomplete as long as it is not empty.
 pub fn why_never_found(cluster: &Cluster) -> Option<(String, String)> {
     let finds_nobody = cluster.peers.is_empty() && !cluster.auto_discover;
     (cluster.enabled && cluster.replication_factor > 1 && finds_nobody).then(|| {
-        let what = "is empty: list the other nodes as \"HOST:7001\", or set auto_discover = true on a trusted network, or leave out enabled for a node alone";
+        let what = "is empty: list the other nodes as \"HOST:7001\", set auto_discover = true on a trusted network, or remove cluster.enabled to run a standalone node";
         ("cluster.peers".to_owned(), what.to_owned())
     })
 }
@@ -250,7 +251,7 @@ fn check_timing(cluster: &Cluster, findings: &mut Findings) {
             findings,
             "cluster.election_timeout_min_ms",
             format!(
-                "is {}: at least twice heartbeat_ms ({heartbeat}), or a late heartbeat is an election",
+                "is {}, but must be at least twice heartbeat_ms ({heartbeat}); otherwise one late heartbeat triggers an election",
                 cluster.election_timeout_min_ms
             ),
         );
@@ -260,7 +261,7 @@ fn check_timing(cluster: &Cluster, findings: &mut Findings) {
             findings,
             "cluster.election_timeout_max_ms",
             format!(
-                "is {}: above election_timeout_min_ms ({}), or two nodes campaign at once again and again",
+                "is {}, but must be greater than election_timeout_min_ms ({}) to avoid repeated split votes",
                 cluster.election_timeout_max_ms, cluster.election_timeout_min_ms
             ),
         );
@@ -273,7 +274,7 @@ fn check_storage(storage: &Storage, limits: &Limits, findings: &mut Findings) {
     check_range(findings, "storage.readers", u64::from(storage.readers), 1, 64);
     check_range(findings, "storage.segment_bytes", storage.segment_bytes, 1 << 20, 256 << 20);
     if !storage.segment_bytes.is_multiple_of(4096) {
-        add_finding(findings, "storage.segment_bytes", "is no multiple of 4096");
+        add_finding(findings, "storage.segment_bytes", "must be a multiple of 4096");
     }
     let batch = bounds::BATCH_BYTES_MAX as u64;
     let minimum = messages_bytes(2, limits.request_bytes_max.max(batch));
@@ -281,7 +282,7 @@ fn check_storage(storage: &Storage, limits: &Limits, findings: &mut Findings) {
         add_finding(
             findings,
             "storage.segment_bytes",
-            format!("is {}: at least {minimum}, twice what the largest request or batch needs", storage.segment_bytes),
+            format!("is {}, but must be at least {minimum}, twice the space for the largest request or batch", storage.segment_bytes),
         );
     }
     let minimum = storage.segment_bytes.saturating_mul(2);
@@ -289,7 +290,7 @@ fn check_storage(storage: &Storage, limits: &Limits, findings: &mut Findings) {
         add_finding(
             findings,
             "storage.log_retain_bytes",
-            format!("is {}: at least two segments ({minimum})", storage.log_retain_bytes),
+            format!("is {}, but must be at least {minimum}, twice storage.segment_bytes", storage.log_retain_bytes),
         );
     }
     check_range(findings, "storage.log_cache_bytes", storage.log_cache_bytes, 64 << 10, 64 << 30);
@@ -304,7 +305,7 @@ fn check_storage(storage: &Storage, limits: &Limits, findings: &mut Findings) {
             findings,
             "storage.history_ms",
             format!(
-                "is {}: at least {HISTORY_MS_MIN}, or a write between two pages ends a scan (REVISION_COMPACTED)",
+                "is {}, but must be at least {HISTORY_MS_MIN}; otherwise a write between two pages aborts a scan with REVISION_COMPACTED",
                 storage.history_ms
             ),
         );
@@ -312,18 +313,18 @@ fn check_storage(storage: &Storage, limits: &Limits, findings: &mut Findings) {
     check_range(findings, "storage.stall_limit_ms", storage.stall_limit_ms, 10, 600_000);
 }
 
-/// Bytes of `count` messages that carry `bytes` each.
+/// Returns the total size of `count` messages with a payload of `bytes` each.
 fn messages_bytes(count: u64, bytes: u64) -> u64 {
     bytes.saturating_add(MESSAGE_EXTRA_BYTES).saturating_mul(count)
 }
 
 fn check_rings(ipc: &Ipc, limits: &Limits, findings: &mut Findings) {
-    let request = (messages_bytes(4, limits.request_bytes_max), "the largest request needs");
-    let outcome = (messages_bytes(4, OUTCOME_BYTES_MAX), "the largest outcome needs");
-    // The store may hold larger values than are allowed now.
-    let stored = (outcome.0, "a value needs that may be in the store");
-    // A part of a snapshot has at least one key with its value.
-    let pair = (messages_bytes(4, pair_bytes(limits).max(OUTCOME_BYTES_MAX)), "the largest pair needs");
+    let request = (messages_bytes(4, limits.request_bytes_max), "the largest request");
+    let outcome = (messages_bytes(4, OUTCOME_BYTES_MAX), "the largest outcome");
+    // The store may hold values that exceed the current limit.
+    let stored = (outcome.0, "a value that may already be stored");
+    // A snapshot chunk contains at least one key-value pair.
+    let pair = (messages_bytes(4, pair_bytes(limits).max(OUTCOME_BYTES_MAX)), "the largest key-value pair");
     for (key, bytes, (minimum, what)) in [
         ("ipc.log_ring_bytes", ipc.log_ring_bytes, outcome.max(request)),
         ("ipc.client_ring_bytes", ipc.client_ring_bytes, outcome.max(request)),
@@ -332,9 +333,9 @@ fn check_rings(ipc: &Ipc, limits: &Limits, findings: &mut Findings) {
         ("ipc.read_ring_bytes", ipc.read_ring_bytes, stored.max(request)),
     ] {
         if !bytes.is_power_of_two() {
-            add_finding(findings, key, format!("is {bytes}: a power of two is wanted"));
+            add_finding(findings, key, format!("is {bytes}, but must be a power of two"));
         } else if bytes < minimum {
-            let why = format!("is {bytes}: at least {minimum}, four times what {what}");
+            let why = format!("is {bytes}, but must be at least {minimum}, four times the space for {what}");
             add_finding(findings, key, why);
         } else {
             check_range(findings, key, bytes, bounds::RING_BYTES_MIN, bounds::RING_BYTES_MAX);
@@ -342,7 +343,7 @@ fn check_rings(ipc: &Ipc, limits: &Limits, findings: &mut Findings) {
     }
 }
 
-/// The largest key with the largest value.
+/// Returns the maximum size of a key-value pair.
 fn pair_bytes(limits: &Limits) -> u64 {
     limits.key_bytes_max.saturating_add(limits.value_bytes_max)
 }
@@ -356,7 +357,7 @@ fn check_limits(limits: &Limits, findings: &mut Findings) {
         add_finding(
             findings,
             "limits.request_bytes_max",
-            format!("is {}: at least key_bytes_max and value_bytes_max together ({minimum})", limits.request_bytes_max),
+            format!("is {}, but must be at least key_bytes_max + value_bytes_max ({minimum})", limits.request_bytes_max),
         );
     }
     check_range(findings, "limits.txn_operations_max", limits.txn_operations_max, 1, 4096);
@@ -370,14 +371,14 @@ fn check_limits(limits: &Limits, findings: &mut Findings) {
     check_range(findings, "limits.idempotency_keys_max", limits.idempotency_keys_max, 1, 1 << 32);
     check_range(findings, "limits.idempotency_ttl_ms", limits.idempotency_ttl_ms, 1_000, 86_400_000);
     check_range(findings, "limits.session_ttl_ms", limits.session_ttl_ms, 120_000, 86_400_000);
-    // Both outlive any request. A session that expired has forgotten its outcomes, and a request that is sent again under an
-    // expired key takes effect twice.
+    // Sessions and idempotency keys must outlive any request. An expired session has lost its outcomes, and a request
+    // that is retried with an expired key is applied twice.
     let minimum = limits.timeout_ms_max.saturating_mul(2);
     for (key, kept_ms) in
         [("limits.idempotency_ttl_ms", limits.idempotency_ttl_ms), ("limits.session_ttl_ms", limits.session_ttl_ms)]
     {
         if kept_ms < minimum {
-            add_finding(findings, key, format!("is {kept_ms}: at least {minimum}, twice limits.timeout_ms_max"));
+            add_finding(findings, key, format!("is {kept_ms}, but must be at least {minimum}, twice limits.timeout_ms_max"));
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Configurations as people write them.
+//! Tests with realistic configuration files, including common mistakes.
 
 use mareedb_config::{Config, parse, reference};
 use proptest::prelude::*;
@@ -27,7 +27,7 @@ fn the_guides_snippets_parse_as_they_stand() {
     let bft = format!("[cluster]\nenabled = true\nbft_mode = true\npeers = [\n{}\n]\n", six.join(", "));
     assert!(parse(&bft, "x").unwrap().cluster.bft_mode);
     assert!(problems(&format!("{bft}auto_discover = true\n")).contains("could become a validator"));
-    assert!(problems(&format!("{bft}max_clock_offset_ms = 1001\n")).contains("end leases early"));
+    assert!(problems(&format!("{bft}max_clock_offset_ms = 1001\n")).contains("expire leases early"));
     let discover = "[cluster]\nenabled = true\nauto_discover = true\n# peers = []\n";
     assert!(parse(discover, "x").is_ok());
 }
@@ -36,11 +36,11 @@ fn the_guides_snippets_parse_as_they_stand() {
 fn nodes_are_discovered_over_a_network_and_in_a_cluster() {
     let discover = "[cluster]\nenabled = true\nauto_discover = true\n";
     let report = problems(&discover.replace("enabled = true", "enabled = false"));
-    assert!(report.contains("cluster.enabled: is not true, and cluster.auto_discover is"), "{report}");
+    assert!(report.contains("cluster.enabled: must be true when cluster.auto_discover is set"), "{report}");
     for server in ["listen_addr = \"127.0.0.2\"", "advertise_addr = \"127.0.0.1\""] {
         let report = problems(&format!("[server]\n{server}\n{discover}"));
-        assert!(report.contains("where nobody can be discovered"), "{report}");
-        // Beside peers on this machine it does no harm.
+        assert!(report.contains("discovery does not work on a loopback address"), "{report}");
+        // A loopback address is allowed if local peers are also listed.
         let peers = format!("[server]\n{server}\n{discover}peers = [\"127.0.0.3:7001\"]\n");
         assert!(parse(&peers, "x").is_ok());
     }
@@ -75,15 +75,17 @@ node_id = \"x\"
 ";
     assert_eq!(
         problems(text),
-        "maree-db.toml:2: server.data_dir: is 'relative': an absolute path is wanted\n\
-         maree-db.toml:3: server.rest_prot: there is no such key; did you mean 'rest_port'?\n\
-         maree-db.toml:7: cluster.peers: '192.168.1.11' has no port; HOST:PORT is wanted, for example 192.168.1.11:7001\n\
-         maree-db.toml:7: cluster.peers: 'b:7001' stands there twice\n\
+        "maree-db.toml:2: server.data_dir: is 'relative', but must be an absolute path\n\
+         maree-db.toml:3: server.rest_prot: unknown key; did you mean 'rest_port'?\n\
+         maree-db.toml:7: cluster.peers: '192.168.1.11' has no port; expected HOST:PORT, for example \
+         192.168.1.11:7001\n\
+         maree-db.toml:7: cluster.peers: 'b:7001' is listed twice\n\
          maree-db.toml:8: cluster.consensus_port: invalid type: string \"7001\", expected u16: write 7001\n\
-         maree-db.toml:9: cluster.election_timeout_min_ms: is 15: at least twice heartbeat_ms (10), or a late heartbeat is an election\n\
-         maree-db.toml:11: storrage: there is no such section; did you mean 'storage'?\n\
-         maree-db.toml:15: ipc.log_ring_bytes: is 1000000: a power of two is wanted\n\
-         maree-db.toml:16: ipc.node_id: there is no such key; it belongs into [cluster]"
+         maree-db.toml:9: cluster.election_timeout_min_ms: is 15, but must be at least twice heartbeat_ms (10); \
+         otherwise one late heartbeat triggers an election\n\
+         maree-db.toml:11: storrage: unknown section; did you mean 'storage'?\n\
+         maree-db.toml:15: ipc.log_ring_bytes: is 1000000, but must be a power of two\n\
+         maree-db.toml:16: ipc.node_id: unknown key; it belongs in [cluster]"
     );
 }
 
@@ -92,7 +94,7 @@ fn peers_without_enabled_are_refused() {
     let peers = "[cluster]\nnode_id = \"node1\"\npeers = [\"192.168.1.11:7001\"]\n";
     for text in [peers.to_owned(), format!("{peers}enabled = false\n")] {
         let report = problems(&text);
-        assert!(report.contains("cluster.enabled: is not true, and cluster.peers lists nodes"), "{report}");
+        assert!(report.contains("cluster.enabled: must be true when cluster.peers is set"), "{report}");
     }
     assert!(parse(&format!("{peers}enabled = true\n"), "x").is_ok());
 }
@@ -106,12 +108,12 @@ fn only_a_cluster_of_one_machine_is_on_loopback() {
         (own, "\"127.0.0.2:7001\", \"127.0.0.3:7001\""),
         (own, "\"localhost:7002\", \"[::1]:7003\""),
         ("listen_addr = \"127.0.0.1\"", "\"127.0.0.2:7001\""),
-        // What a name resolves to is checked at the start.
+        // Host names are resolved and checked at startup.
         (own, "\"db2.example:7001\""),
         ("advertise_addr = \"192.168.1.10\"", far),
-        // The others recognise it by its incarnation.
+        // Peers recognise the node by its incarnation.
         ("advertise_addr = \"192.168.1.10\"", "\"127.0.0.1:7001\", \"192.168.1.11:7001\""),
-        // Behind a proxy.
+        // The node runs behind a proxy.
         ("listen_addr = \"127.0.0.1\"\nadvertise_addr = \"192.168.1.10\"", far),
     ] {
         let text = cluster(server, peers);
@@ -123,9 +125,9 @@ fn only_a_cluster_of_one_machine_is_on_loopback() {
         (
             "",
             format!("\"localhost:7001\", {far}"),
-            "maree-db.toml:5: cluster.peers: 'localhost:7001' is each machine itself",
+            "maree-db.toml:5: cluster.peers: 'localhost:7001' is a loopback address",
         ),
-        ("", format!("{far}, \"[::1]:7001\""), "maree-db.toml:5: cluster.peers: '[::1]:7001' is each machine itself"),
+        ("", format!("{far}, \"[::1]:7001\""), "maree-db.toml:5: cluster.peers: '[::1]:7001' is a loopback address"),
     ] {
         let report = problems(&cluster(server, &peers));
         assert!(report.starts_with(wrong), "{report}");
@@ -136,43 +138,43 @@ fn only_a_cluster_of_one_machine_is_on_loopback() {
 #[test]
 fn values_that_would_fail_while_the_node_runs_are_refused() {
     for (section, line, why) in [
-        ("cluster", "enabled = true\nconsensus_port = 0", "is 0: from 1"),
-        ("cluster", "enabled = true\npeers = [\"192.168.1.1111:7001\"]", "is no IPv4 address"),
-        ("cluster", "enabled = true\npeers = [\"0.0.0.0:7001\"]", "is no address that others can reach"),
-        ("storage", "history_ms = 0", "is 0: at least 1000"),
+        ("cluster", "enabled = true\nconsensus_port = 0", "is 0, but must be between 1"),
+        ("cluster", "enabled = true\npeers = [\"192.168.1.1111:7001\"]", "is not a valid IPv4 address"),
+        ("cluster", "enabled = true\npeers = [\"0.0.0.0:7001\"]", "is a wildcard address, which other nodes cannot reach"),
+        ("storage", "history_ms = 0", "is 0, but must be at least 1000"),
         (
             "storage",
             "segment_bytes = 4194304",
-            "is 4194304: at least 4325376, twice what the largest request or batch needs",
+            "is 4194304, but must be at least 4325376, twice the space for the largest request or batch",
         ),
-        // Small requests make no small batches.
+        // A lower request limit does not reduce the maximum batch size.
         (
             "limits",
             "value_bytes_max = 65536\nrequest_bytes_max = 131072\n[storage]\nsegment_bytes = 2097152",
-            "is 2097152: at least 2228224, twice what the largest request or batch needs",
+            "is 2097152, but must be at least 2228224, twice the space for the largest request or batch",
         ),
-        ("ipc", "read_ring_bytes = 4194304", "is 4194304: at least 6815744"),
-        ("ipc", "log_ring_bytes = 4194304", "is 4194304: at least 6815744, four times what the largest outcome needs"),
+        ("ipc", "read_ring_bytes = 4194304", "is 4194304, but must be at least 6815744"),
+        ("ipc", "log_ring_bytes = 4194304", "is 4194304, but must be at least 6815744, four times the space for the largest outcome"),
         (
             "ipc",
             "client_ring_bytes = 4194304",
-            "is 4194304: at least 6815744, four times what the largest outcome needs",
+            "is 4194304, but must be at least 6815744, four times the space for the largest outcome",
         ),
-        ("ipc", "bulk_ring_bytes = 4194304", "is 4194304: at least 6815744, four times what the largest pair needs"),
+        ("ipc", "bulk_ring_bytes = 4194304", "is 4194304, but must be at least 6815744, four times the space for the largest key-value pair"),
         (
             "limits",
             "value_bytes_max = 2093056",
-            "ipc.bulk_ring_bytes: is 8388608: at least 8650752, four times what the largest pair needs",
+            "ipc.bulk_ring_bytes: is 8388608, but must be at least 8650752, four times the space for the largest key-value pair",
         ),
-        ("ipc", "bulk_ring_bytes = 8589934592", "is 8589934592: from 1048576 to 4294967296"),
-        ("limits", "timeout_ms_max = 4500", "is 4500: from 5000 to 3600000"),
-        ("limits", "idempotency_ttl_ms = 119999", "is 119999: at least 120000, twice limits.timeout_ms_max"),
+        ("ipc", "bulk_ring_bytes = 8589934592", "is 8589934592, but must be between 1048576 and 4294967296"),
+        ("limits", "timeout_ms_max = 4500", "is 4500, but must be between 5000 and 3600000"),
+        ("limits", "idempotency_ttl_ms = 119999", "is 119999, but must be at least 120000, twice limits.timeout_ms_max"),
         (
             "limits",
             "session_ttl_ms = 600000\ntimeout_ms_max = 300001\nidempotency_ttl_ms = 900000",
-            "is 600000: at least 600002, twice limits.timeout_ms_max",
+            "is 600000, but must be at least 600002, twice limits.timeout_ms_max",
         ),
-        ("log", "level = \"warning\"", "'warning' is no level"),
+        ("log", "level = \"warning\"", "'warning' is not a log level"),
     ] {
         let smaller = "[limits]\nvalue_bytes_max = 65536\nrequest_bytes_max = 131072\n";
         let limits = if section == "ipc" { smaller } else { "" };
@@ -230,37 +232,38 @@ rest_port = \"80800\"
 ";
     assert_eq!(
         problems(text),
-        "maree-db.toml:2: yes is no value of TOML: write enabled = true\n\
-         maree-db.toml:3: node1 is no value of TOML: write node_id = \"node1\"\n\
-         maree-db.toml:4: [192.168.1.11:7001, http://192.168.1.12:7001] is no value of TOML: write peers = [\"192.168.1.11:7001\", \
-         \"http://192.168.1.12:7001\"]\n\
-         maree-db.toml:4: cluster.peers: 'http://192.168.1.12:7001' begins as a link does: leave out what stands before the host; \
-         HOST:PORT is wanted, for example 192.168.1.11:7001\n\
-         maree-db.toml:5: cluster.replication_factor: is 4: 1, 3, 5 or 7; an even number bears no more failures than the one below\n\
-         maree-db.toml:7: has quotes of a word processor: write listen_addr = \"0.0.0.0\"\n\
+        "maree-db.toml:2: yes is not a valid TOML value: write enabled = true\n\
+         maree-db.toml:3: node1 is not a valid TOML value: write node_id = \"node1\"\n\
+         maree-db.toml:4: [192.168.1.11:7001, http://192.168.1.12:7001] is not a valid TOML value: \
+         write peers = [\"192.168.1.11:7001\", \"http://192.168.1.12:7001\"]\n\
+         maree-db.toml:4: cluster.peers: 'http://192.168.1.12:7001' is a URL: remove the scheme before the host; \
+         expected HOST:PORT, for example 192.168.1.11:7001\n\
+         maree-db.toml:5: cluster.replication_factor: is 4, but must be 1, 3, 5 or 7; an even number tolerates no \
+         more failures than the odd number below it\n\
+         maree-db.toml:7: contains typographic quotes: write listen_addr = \"0.0.0.0\"\n\
          maree-db.toml:8: server.rest_port: invalid type: string \"80800\", expected u16"
     );
     let sizes = problems("[storage]\ncache_bytes = 64MiB\n");
     assert!(sizes.ends_with("write cache_bytes = 67108864"), "{sizes}");
     let twice = problems("[server]\nrest_port = 1\nrest_port = 2\n");
     assert!(twice.contains("duplicate key"), "{twice}");
-    // Settings of a line that cannot be read are not reported as missing elsewhere.
+    // A setting on an unparsable line is not also reported as missing.
     let yaml = problems("cluster:\n  enabled: true\n[server]\nrest_prt = 1\n");
     assert_eq!(
         yaml,
-        "maree-db.toml:1: this is TOML, no YAML: a section is [cluster]\n\
-         maree-db.toml:2: this is TOML, no YAML: write enabled = true\n\
-         maree-db.toml:4: server.rest_prt: there is no such key; did you mean 'rest_port'?"
+        "maree-db.toml:1: expected TOML, found YAML: write the section as [cluster]\n\
+         maree-db.toml:2: expected TOML, found YAML: write enabled = true\n\
+         maree-db.toml:4: server.rest_prt: unknown key; did you mean 'rest_port'?"
     );
     let json = problems("{\n  \"cluster\": {\"enabled\": true}\n}\n");
-    assert_eq!(json, "maree-db.toml:1: this is TOML, no JSON: a section is [name], a setting is name = value");
+    assert_eq!(json, "maree-db.toml:1: expected TOML, found JSON: write sections as [name] and settings as name = value");
 }
 
 #[test]
 fn wrong_types_are_corrected_to_check_the_rest() {
     let text = "[cluster]\nenabled = \"true\"\npeers = \"b:7001\"\nnode_id = 1\nreplication_factor = 2\n";
     let report = problems(text);
-    let expected = ["write true", "write [\"b:7001\"]", "write \"1\"", "is 2: 1, 3, 5 or 7"];
+    let expected = ["write true", "write [\"b:7001\"]", "write \"1\"", "is 2, but must be 1, 3, 5 or 7"];
     let lines: Vec<&str> = report.lines().collect();
     assert_eq!(lines.len(), expected.len(), "{report}");
     for (line, part) in lines.iter().zip(expected) {
@@ -281,9 +284,9 @@ fn encodings_of_editors_are_read_or_explained() {
     assert_eq!(loaded(&with_mark).unwrap().server.rest_port, 1);
     let wide: Vec<u8> = text.encode_utf16().flat_map(u16::to_le_bytes).collect();
     let report = loaded(&[b"\xff\xfe", &wide[..]].concat()).unwrap_err();
-    assert!(report.ends_with("is saved as UTF-16: save it as UTF-8"), "{report}");
+    assert!(report.ends_with("is encoded as UTF-16: save it as UTF-8"), "{report}");
     let report = loaded(b"[server]\n# caf\xe9\n").unwrap_err();
-    assert!(report.contains(".toml:2: has a character that is no UTF-8"), "{report}");
+    assert!(report.contains(".toml:2: contains invalid UTF-8"), "{report}");
 }
 
 #[test]

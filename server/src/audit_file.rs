@@ -1,6 +1,7 @@
-//! Appends the lines that gatewayd puts into a pipe to the audit log, in a thread of the supervisor.
+//! A supervisor thread that reads audit lines from gatewayd through a pipe and appends them to the audit log.
 //!
-//! So gatewayd cannot change what is written, and a line outlives it. While the file cannot be written, lines wait in the pipe.
+//! As a result, gatewayd cannot modify lines that were written, and pending lines survive a gatewayd crash. While the
+//! file cannot be written, lines queue in the pipe.
 
 use super::threads;
 use mareedb_config::Config;
@@ -14,13 +15,13 @@ use std::path::{Path, PathBuf};
 use std::sync::mpsc;
 use std::time::Duration;
 
-/// Lines are gathered for so long, and synced together.
+/// Interval over which lines are batched into one sync.
 const GATHER: Duration = Duration::from_millis(20);
 const RETRY_DELAY: Duration = Duration::from_millis(200);
-/// How long the node's end waits for the last lines.
+/// Maximum time that shutdown waits for the remaining lines to be written.
 const END_LIMIT: Duration = Duration::from_secs(1);
 
-/// The writer. Dropping it waits for the last lines, once the pipe is closed.
+/// A handle to the writer thread. Dropping it after the pipe is closed waits for the remaining lines to be written.
 pub struct AuditFile(mpsc::Receiver<()>);
 
 impl Drop for AuditFile {
@@ -29,7 +30,7 @@ impl Drop for AuditFile {
     }
 }
 
-/// `None`: the lines go to the node's own log.
+/// Returns the path of the audit log, or `None` if audit events go to the node's regular log.
 pub fn path(config: &Config) -> Option<PathBuf> {
     let of_unit = || {
         let dirs = std::env::var_os("LOGS_DIRECTORY")?;
@@ -38,7 +39,8 @@ pub fn path(config: &Config) -> Option<PathBuf> {
     config.audit.file.as_ref().map(PathBuf::from).or_else(of_unit)
 }
 
-/// Takes from `lines` what it has written. The file is opened each time, so that it may be moved.
+/// Appends `lines` to the file and removes the written bytes from the buffer. The file is reopened on every call to
+/// support log rotation.
 fn append(path: &Path, lines: &mut Vec<u8>) -> io::Result<()> {
     let mut file = File::options().append(true).create(true).mode(0o600).open(path)?;
     while !lines.is_empty() {
@@ -48,14 +50,14 @@ fn append(path: &Path, lines: &mut Vec<u8>) -> io::Result<()> {
         }
     }
     match file.sync_data() {
-        // A pipe or a terminal.
+        // Pipes and terminals cannot be synced.
         Err(error) if error.kind() == io::ErrorKind::InvalidInput => Ok(()),
         synced => synced,
     }
 }
 
 fn copy(mut pipe: PipeReader, path: &Path, posted: &Posted<AuditProblem>) {
-    // All that the pipe holds is read at once: whole lines.
+    // The buffer is as large as the pipe, so every read returns whole lines.
     let mut buffer = vec![0; AUDIT_PIPE_BYTES as usize];
     let (mut lines, mut problem) = (Vec::new(), None);
     loop {
@@ -63,9 +65,9 @@ fn copy(mut pipe: PipeReader, path: &Path, posted: &Posted<AuditProblem>) {
         if failed != problem {
             match &failed {
                 Some(why) => tracing::error!("the audit log cannot be written: {why}"),
-                None => tracing::info!("the audit log is written again"),
+                None => tracing::info!("the audit log is writable again"),
             }
-            // gatewayd also sees that the pipe fills.
+            // If this fails, gatewayd still notices that the pipe fills up.
             let _ = posted.write(&failed);
             problem = failed;
         }
@@ -82,11 +84,11 @@ fn copy(mut pipe: PipeReader, path: &Path, posted: &Posted<AuditProblem>) {
     }
 }
 
-/// Starts the writer, and adds what gatewayd inherits.
+/// Starts the writer thread and adds the descriptors that gatewayd inherits to `for_gateway`.
 pub fn start(path: PathBuf, for_gateway: &mut Vec<(&'static str, OwnedFd)>) -> io::Result<AuditFile> {
     let (reader, writer) = io::pipe()?;
     fcntl(&writer, FcntlArg::F_SETFL(OFlag::O_NONBLOCK))?;
-    // A smaller one is full sooner.
+    // If resizing fails, the pipe merely fills up sooner.
     let _ = fcntl(&writer, FcntlArg::F_SETPIPE_SZ(AUDIT_PIPE_BYTES));
     let (posted, problem) = Posted::new(&None)?;
     let (running, ended) = mpsc::channel();

@@ -1,6 +1,7 @@
-//! Reads a node's certificates, at the start and each second, and posts those that are fit for gatewayd.
+//! Reads the node's certificates at startup and every second, and publishes them to gatewayd if they are valid.
 //!
-//! So a bad file never reaches gatewayd, after a restart of that neither. A thread of the supervisor does it, since a disk may hang.
+//! An invalid file therefore never reaches gatewayd, even after gatewayd restarts. The files are polled on a separate
+//! supervisor thread because disk reads can hang.
 
 use super::threads;
 use mareedb_config::{Config, TlsMode};
@@ -14,11 +15,11 @@ use std::time::Duration;
 
 const LOOK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Why the files cannot be used.
+/// The reason why the certificate files cannot be used.
 pub struct Problem {
-    /// The setting, its file, and what is wrong with that.
+    /// A message that names the setting, the file and the error.
     pub text: String,
-    /// With which a start ends. Most of it may pass by itself, so that systemd has to try again.
+    /// The exit code to use at startup. Most causes can be transient, so their code lets systemd retry.
     pub code: ExitCode,
 }
 
@@ -32,13 +33,13 @@ fn read_file(setting: &str, path: &str) -> Result<Vec<u8>, Problem> {
     let read = std::fs::File::open(path).and_then(|file| file.take(FILE_BYTES_MAX as u64 + 1).read_to_end(&mut bytes));
     read.map(|_| bytes).map_err(|error| {
         let why = format!(
-            "cannot be read: {error}. maree-db-cli cert install FILE puts one there that the node's user may read"
+            "cannot be read: {error}. Run maree-db-cli cert install FILE to install a certificate that the node's user can read"
         );
         problem(setting, path, &Unfit::Other(why))
     })
 }
 
-/// The files as they are now, unchecked.
+/// Reads the certificate files without validating them.
 fn read(config: &Config, node: String) -> Result<Certificates, Problem> {
     let public = config.tls.public_file.as_ref();
     Ok(Certificates {
@@ -50,7 +51,7 @@ fn read(config: &Config, node: String) -> Result<Certificates, Problem> {
     })
 }
 
-/// Returns when they expire.
+/// Validates the certificates and returns their expiry time in Unix seconds.
 fn check(config: &Config, files: &Certificates) -> Result<u64, Problem> {
     let public = files.public.as_ref().zip(config.tls.public_file.as_ref()).map(|(bytes, path)| {
         let public = PemFile::parse(bytes).and_then(|public| public.certificate().map(drop).map(|()| public));
@@ -63,7 +64,7 @@ fn check(config: &Config, files: &Certificates) -> Result<u64, Problem> {
         .map_err(|why| problem("tls.file", &config.tls.file, &why))
 }
 
-/// The files with their expiry, if they are fit; `None`: TLS is off.
+/// Reads and validates the certificates. Returns them with their expiry time, or `None` if TLS is off.
 pub fn load(config: &Config) -> Result<Option<(Certificates, u64)>, Problem> {
     if config.tls.mode == TlsMode::Off {
         return Ok(None);
@@ -74,7 +75,7 @@ pub fn load(config: &Config) -> Result<Option<(Certificates, u64)>, Problem> {
     Ok(Some((files, expires)))
 }
 
-/// The files that follow those in use; `None`: they are the same.
+/// Re-reads and validates the certificates. Returns `None` if they are identical to those in use.
 fn next(config: &Config, (used, expires): &(Certificates, u64)) -> Result<Option<(Certificates, u64)>, String> {
     let files = read(config, used.node.clone()).map_err(|problem| problem.text)?;
     if (&files.own, &files.public) == (&used.own, &used.public) {
@@ -87,7 +88,8 @@ fn next(config: &Config, (used, expires): &(Certificates, u64)) -> Result<Option
     Ok(Some((files, ends)))
 }
 
-/// Posts the first files, and from then on each that are fit. Returns the descriptor for gatewayd.
+/// Publishes the initial certificates and starts a thread that publishes every valid update. Returns the descriptor
+/// that gatewayd inherits.
 pub fn follow(config: Config, mut used: (Certificates, u64)) -> io::Result<OwnedFd> {
     let (posted, reader) = Posted::new(&used.0)?;
     threads::spawn("certificates", move || {
@@ -97,13 +99,13 @@ pub fn follow(config: Config, mut used: (Certificates, u64)) -> io::Result<Owned
                 Ok(Some(new)) => used = new,
                 Ok(None) if used.0.problem.is_some() => used.0.problem = None,
                 Err(why) if used.0.problem.as_ref() != Some(&why) => {
-                    tracing::error!("the certificate in use stays: {why}");
+                    tracing::error!("reload failed; keeping the current certificate: {why}");
                     used.0.problem = Some(why);
                 }
                 _ => continue,
             }
             if let Err(error) = posted.write(&used.0) {
-                tracing::error!(%error, "gatewayd does not get the certificate");
+                tracing::error!(%error, "cannot pass the certificate to gatewayd");
             }
         }
     })?;

@@ -1,7 +1,9 @@
-//! A daemon as the supervisor starts it: signals, inheritance, panic hook and log, before the daemon's own code runs.
+//! Startup code common to all daemons. Sets up signals, inherited resources, the panic hook and logging before the
+//! daemon's own code runs.
 //!
-//! **Invariants.** A panic in any thread ends the process, in every build profile, with its text as exit reason on the board: a
-//! daemon with a broken invariant must not go on. From the first heartbeat on, the board shows the state of *this* run.
+//! **Invariants.** A panic on any thread aborts the process in every build profile, because a daemon must not continue
+//! with a broken invariant. The panic message is recorded as the exit reason on the status page. From the first
+//! heartbeat on, the status page describes the *current* run.
 
 use super::logging::{self, Level};
 use super::output::Output;
@@ -19,9 +21,9 @@ use std::io::Write;
 use std::os::unix::process::parent_id;
 use std::panic::PanicHookInfo;
 
-/// Runs the daemon that this process was started as.
+/// Runs the daemon whose role this process inherited.
 pub fn run() -> ExitCode {
-    // First of all: the default action of SIGHUP would end the process. Threads inherit the mask.
+    // Block SIGHUP first, because its default action terminates the process. New threads inherit the mask.
     let mut hangup = SigSet::empty();
     hangup.add(Signal::SIGHUP);
     if let Err(errno) = hangup.thread_block().and_then(|()| set_up_signals()) {
@@ -35,14 +37,14 @@ pub fn run() -> ExitCode {
         Err(error) => return print_error(ExitCode::Internal, &error.to_string()),
     };
     if is_orphan(&inheritance) {
-        return print_error(ExitCode::Failed, "the supervisor ended while this daemon was starting");
+        return print_error(ExitCode::Failed, "the supervisor exited while this daemon was starting");
     }
     let role = inheritance.role();
     let board = inheritance.board();
     board.set(Gauge::Ready, 0);
     board.leave_exit_reason("");
     board.beat();
-    // Without a descriptor for it, a panic leaves its exit reason only.
+    // If stderr cannot be duplicated, a panic is reported only through the exit reason.
     let output = Output::stderr().ok();
     std::panic::set_hook(Box::new(panic_hook(board.clone(), output)));
     let config = match prepare(role, &inheritance) {
@@ -56,30 +58,31 @@ pub fn run() -> ExitCode {
     if code == ExitCode::Done {
         tracing::info!("{role} stopped");
     } else {
-        tracing::error!(code = code.code(), "{role} ends: {}", code.meaning());
+        tracing::error!(code = code.code(), "{role} is exiting: {}", code.meaning());
     }
     code
 }
 
-/// Names the process, completes its sandbox, opens its log, and returns the configuration.
+/// Sets the process name, completes the sandbox, initializes logging and returns the configuration.
 fn prepare(role: Role, inheritance: &Inheritance) -> Result<Config, String> {
     name_process(role)?;
     let config: Config = serde_json::from_str(inheritance.config_json())
-        .map_err(|error| format!("the inherited configuration: {error}"))?;
+        .map_err(|error| format!("cannot parse the inherited configuration: {error}"))?;
     if role == Role::Gateway {
         forbid_cores();
     }
     if config.server.sandbox {
         sandbox::filter_calls(role)
-            .map_err(|error| format!("cannot enter the sandbox: {error}. server.sandbox = false runs without it"))?;
+            .map_err(|error| format!("cannot enter the sandbox: {error}. Set server.sandbox = false to run without it"))?;
     }
     start_log(role, &config)?;
     Ok(config)
 }
 
-/// SEC-13: keys and passwords pass through gatewayd. A limit of one byte stops also cores that go to a program, which 0 does not.
+/// Disables core dumps, because gatewayd handles keys and passwords (SEC-13). Unlike a limit of 0, a limit of one byte
+/// also suppresses dumps that are piped to a program.
 fn forbid_cores() {
-    // It fails only where the limit is 0.
+    // This fails only if the hard limit is already 0.
     let _ = setrlimit(Resource::RLIMIT_CORE, 1, 1);
 }
 
@@ -88,17 +91,17 @@ fn dispatch(role: Role, inheritance: Inheritance, config: Config) -> ExitCode {
     match role {
         Role::Consensus => block_on(&board, mareedb_consensusd::run(inheritance, config)),
         Role::Gateway => block_on(&board, mareedb_gatewayd::run(inheritance, config, super::manual::PAGES)),
-        // Has threads of its own.
+        // storaged manages its own threads.
         Role::Storage => mareedb_storaged::run(inheritance, &config),
-        Role::Supervisor => print_error(ExitCode::Internal, "an inheritance that makes this process a supervisor"),
+        Role::Supervisor => print_error(ExitCode::Internal, "a daemon cannot inherit the supervisor role"),
     }
 }
 
-/// After so many tasks a daemon's main loop has its turn, which beats and moves messages. A task may take milliseconds, as one does that writes a
-/// large answer.
+/// Number of tasks that run before the daemon's main loop gets a turn to send heartbeats and move messages. A single
+/// task can take milliseconds, for example to write a large response.
 const TASKS_IN_A_ROW: u32 = 16;
 
-/// Runs a daemon that is one thread.
+/// Runs a daemon on a single-threaded runtime.
 fn block_on(board: &BoardWriter, daemon: impl Future<Output = Result<(), DaemonError>>) -> ExitCode {
     let ended = tokio::runtime::Builder::new_current_thread()
         .enable_all()
@@ -112,18 +115,19 @@ fn block_on(board: &BoardWriter, daemon: impl Future<Output = Result<(), DaemonE
     }
 }
 
-/// Ignores SIGINT, which the supervisor handles, and SIGPIPE, since a closed pipe is an error of the write. Asks for SIGKILL when
-/// the supervisor dies.
+/// Ignores SIGINT, which the supervisor handles, and SIGPIPE, so that a closed pipe causes a write error. Requests
+/// SIGKILL as the parent-death signal.
 fn set_up_signals() -> nix::Result<()> {
     for ignored in [Signal::SIGINT, Signal::SIGPIPE] {
-        // SAFETY: ignoring a signal runs no code of ours in a handler.
+        // SAFETY: Ignoring a signal installs no handler.
         unsafe { signal(ignored, SigHandler::SigIgn)? };
     }
-    // The supervisor has asked for it before exec; exec forgets it when the file has capabilities (SUP-2).
+    // The supervisor set this before exec, but exec clears it if the executable has file capabilities (SUP-2).
     prctl::set_pdeathsig(Signal::SIGKILL)
 }
 
-/// SUP-2: whether the supervisor ended before [`set_up_signals`] asked for its death signal: then that never comes.
+/// Returns whether the supervisor exited before [`set_up_signals`] requested the parent-death signal, in which case the
+/// signal will never arrive (SUP-2).
 fn is_orphan(inheritance: &Inheritance) -> bool {
     let board = inheritance.peer_board(Role::Supervisor);
     let supervisor: Option<NodeStatus> = board.read(Cell::Node);
@@ -145,7 +149,7 @@ fn start_log(role: Role, config: &Config) -> Result<(), String> {
     Ok(())
 }
 
-/// Waits for SIGHUP, for ever, and applies the level that the supervisor has set.
+/// Applies the log level set by the supervisor on every SIGHUP. Runs for the lifetime of the process.
 fn follow_log_level(shared: &SharedLevel, level: &Level) {
     let mut hangup = SigSet::empty();
     hangup.add(Signal::SIGHUP);
@@ -153,44 +157,46 @@ fn follow_log_level(shared: &SharedLevel, level: &Level) {
         let outcome = shared.get().map_err(|error| error.to_string()).and_then(|text| level.set(&text).map(|()| text));
         match outcome {
             Ok(text) => tracing::info!("log.level is {text:?}"),
-            Err(error) => tracing::error!("the log level stays: {error}"),
+            Err(error) => tracing::error!("cannot change the log level: {error}"),
         }
     }
 }
 
-/// A hook that ends the process. It never blocks: the standard hook would write to stderr, which may be full, and a thread that
-/// broke an invariant must take the process with it.
+/// Returns a panic hook that aborts the process without blocking. The standard hook could block on a full stderr, which
+/// would keep the process running with a broken invariant.
 fn panic_hook(board: BoardWriter, output: Option<Output>) -> impl Fn(&PanicHookInfo<'_>) + Send + Sync + 'static {
     move |info| {
         let thread = std::thread::current();
         let name = thread.name().unwrap_or("unnamed");
         let reason = match (info.payload_as_str(), info.location()) {
             (Some(text), Some(place)) => format!("thread {name} panicked at {place}: {text}"),
-            (text, _) => format!("thread {name} panicked: {}", text.unwrap_or("no text")),
+            (text, _) => format!("thread {name} panicked: {}", text.unwrap_or("no message")),
         };
         report_end(&board, &reason);
         if let Some(mut output) = output.clone() {
-            // Captured only if the environment asks for it (RUST_BACKTRACE).
+            // The backtrace is captured only if RUST_BACKTRACE enables it.
             let trace = Backtrace::capture();
             let trace = match trace.status() {
                 BacktraceStatus::Captured => format!("\n{trace}"),
                 _ => String::new(),
             };
-            // It never fails: lines without room are dropped.
+            // The write cannot fail, because `Output` drops lines when stderr is full.
             let _ = output.write(format!("{reason}{trace}\n").as_bytes());
         }
         std::process::abort();
     }
 }
 
-/// Reports on the board that this process is about to abort. It also takes Ready back: the process does not beat while the kernel
-/// writes the core, and the supervisor gives a daemon that serves little time without heartbeats.
+/// Records on the status page that the process is about to abort.
+///
+/// This also clears `Ready`. The process sends no heartbeats while the kernel writes its core dump, and the supervisor
+/// applies a short heartbeat timeout to daemons that are ready.
 fn report_end(board: &BoardWriter, reason: &str) {
     board.leave_exit_reason(reason);
     board.set(Gauge::Ready, 0);
 }
 
-/// Prints an error before there is a log, and returns `code`.
+/// Prints an error before logging is initialized, and returns `code`.
 fn print_error(code: ExitCode, text: &str) -> ExitCode {
     let _ = writeln!(std::io::stderr(), "maree-db-server: {text}");
     code
@@ -223,13 +229,13 @@ mod tests {
         assert_eq!(reader.read(Cell::ExitReason), Some("a test".to_owned()));
     }
 
-    /// Runs this test as a process whose stderr is full and that nobody reads.
+    /// Re-runs itself in a child process whose stderr is a full pipe that is never read.
     #[test]
     fn a_panic_ends_the_process_though_stderr_is_full() {
         if std::env::var_os(CHILD).is_some() {
             let hook = panic_hook(memory().board(), Output::stderr().ok());
             std::panic::set_hook(Box::new(hook));
-            // Not the thread that the test runner waits for: the hook has to end the process.
+            // Panic outside the test's own thread, so that only the hook can abort the process.
             let _ = std::thread::spawn(|| panic!("a test")).join();
             return;
         }
@@ -240,7 +246,7 @@ mod tests {
         }
         let mut child = Command::new(std::env::current_exe().unwrap())
             .args(["--exact", "--nocapture"])
-            .arg("daemon::tests::a_panic_ends_the_process_though_stderr_is_full")
+            .arg("daemon::tests::a_panic_aborts_even_if_stderr_is_full")
             .env(CHILD, "1")
             .stdout(Stdio::null())
             .stderr(writer)
@@ -253,7 +259,7 @@ mod tests {
             }
             if began.elapsed() > Duration::from_secs(60) {
                 child.kill().unwrap();
-                panic!("it waits for room: {:?}", child.wait());
+                panic!("the child process is blocked on stderr: {:?}", child.wait());
             }
             std::thread::sleep(Duration::from_millis(10));
         };

@@ -1,4 +1,4 @@
-//! The node with fault injection: the same program, built so that tests can cause faults. See storaged/src/io/faults.rs.
+//! The server executable built with fault injection for tests. See storaged/src/io/faults.rs.
 
 #[path = "main.rs"]
 mod program;

@@ -1,4 +1,4 @@
-//! Log output on stderr: each line has the daemon's name and pid, and the level can be changed while it runs.
+//! Logging to stderr. Every line includes the daemon's name and pid, and the level can be changed at runtime.
 
 use super::output::Output;
 use mareedb_config::Log;
@@ -29,27 +29,28 @@ impl Level {
     }
 }
 
-/// The raft library's log target. It warns twice a second of a node that is down, which consensusd logs once; so only its errors
-/// are logged, unless the filter names it.
+/// The Raft library's log target. The library warns twice a second about an unreachable node, which consensusd already
+/// logs once. It is therefore limited to errors unless the filter names it.
 const QUIET_TARGET: &str = mareedb_consensusd::raft::LOG_TARGET;
-/// That of the BFT library, which logs each vote.
+/// The BFT library's log target, which logs every vote.
 const VOTES_TARGET: &str = mareedb_consensusd::bft::core::LOG_TARGET;
-/// The log target of storaged's executor whose only line is an error at each start: its probe of the log's disk fails, as storaged wants it to.
+/// A log target of storaged's executor. Its only output is an error at startup from a disk probe that storaged
+/// deliberately causes to fail.
 const SILENT_TARGET: &str = mareedb_storaged::shard::PROBE_LOG_TARGET;
-/// Names of the processes in the log. The modules of their code are called `mareedb_*`.
+/// Process names as they appear in the log. The corresponding log targets have the prefix `mareedb_`.
 const PROCESSES: [&str; 4] = ["supervisor", "consensusd", "storaged", "gatewayd"];
 
-/// Parses a level or filter. Parts that it does not name log at `info`, so that a filter for one part does not silence the
-/// others.
+/// Parses a level or filter. Components that it does not cover log at `info`, so that a filter for one component does
+/// not silence the others.
 pub fn filter(text: &str) -> Result<EnvFilter, String> {
     let is_level = |part: &str| !part.contains(['=', '[']);
-    // The library would take such a word for a target, and print advice about how it was compiled.
+    // The library would treat an unknown word as a target and print advice about its compile-time features.
     if let Some(word) = text.split(',').find(|part| is_level(part) && part.parse::<LevelFilter>().is_err()) {
-        return Err(format!("{word:?} is no level such as info or debug"));
+        return Err(format!("{word:?} is not a log level such as info or debug"));
     }
     let mut full = if text.split(',').any(is_level) { String::new() } else { "info,".to_owned() };
     let parts = text.split(',').map(|part| {
-        // Released executables have no `trace` lines, and the library would print advice to rebuild them.
+        // Release builds omit `trace` events, and the library would print advice to rebuild the executable.
         let part = match part.strip_suffix("trace") {
             Some(rest) if STATIC_MAX_LEVEL < LevelFilter::TRACE && (rest.is_empty() || rest.ends_with('=')) => {
                 format!("{rest}debug")
@@ -65,14 +66,15 @@ pub fn filter(text: &str) -> Result<EnvFilter, String> {
             full = format!("{full},{target}={level}");
         }
     }
-    // Without a file of its own the audit log is written here. The last directive for a target counts, so no filter silences it.
+    // Audit events go to this log if there is no audit file. The last directive for a target wins, so no filter can
+    // silence them.
     full.push_str(",audit=info");
     EnvFilter::builder()
         .parse(full)
-        .map_err(|error| format!("{text:?} is no filter such as info or info,consensusd=debug: {error}"))
+        .map_err(|error| format!("{text:?} is not a valid filter such as info or info,consensusd=debug: {error}"))
 }
 
-/// Installs the log output of this process; `text` is the filter.
+/// Initializes logging for this process, using `text` as the filter.
 pub fn install(name: &'static str, settings: &Log, text: &str) -> Result<Level, String> {
     let (filter, handle) = reload::Layer::new(filter(text)?);
     let json = settings.format == "json";
@@ -102,11 +104,11 @@ struct WithProcess<F> {
     name: &'static str,
     pid: u32,
     json: bool,
-    /// Whether each line begins with its priority, which systemd removes.
+    /// Whether to prefix each line with its syslog priority, which systemd strips.
     journal: bool,
 }
 
-/// Whether stderr goes to the journal: systemd names its device and inode in JOURNAL_STREAM.
+/// Returns whether stderr is connected to the journal, whose device and inode systemd passes in JOURNAL_STREAM.
 pub fn is_journal() -> bool {
     let Ok(journal_stream) = std::env::var("JOURNAL_STREAM") else {
         return false;
@@ -115,7 +117,8 @@ pub fn is_journal() -> bool {
     file.is_ok_and(|file| journal_stream == format!("{}:{}", file.st_dev, file.st_ino))
 }
 
-/// Prints errors before there is a log. In the journal each line has its priority, so that `journalctl -p warning` shows it.
+/// Prints errors before logging is initialized. In the journal, each line gets error priority so that
+/// `journalctl -p warning` shows it.
 pub fn print_errors(text: &str) {
     let prefix = if is_journal() { "<3>" } else { "" };
     for line in text.lines() {
@@ -124,7 +127,7 @@ pub fn print_errors(text: &str) {
     }
 }
 
-/// The priority of a level in syslog's numbers.
+/// Returns the syslog priority for a log level.
 fn priority(level: tracing::Level) -> u8 {
     match level {
         tracing::Level::ERROR => 3,
@@ -161,7 +164,7 @@ mod tests {
 
     #[test]
     fn a_filter_for_one_daemon_does_not_silence_the_others() {
-        // A filter for trace is lowered to the finest level that this build has.
+        // `trace` is lowered to the most verbose level that is compiled into this build.
         let finest = format!("mareedb_gatewayd::peer={STATIC_MAX_LEVEL}");
         for (text, parts) in [
             ("storaged=debug", ["mareedb_storaged=debug", "info"]),
@@ -188,7 +191,7 @@ mod tests {
         let named = format!("info,{QUIET_TARGET}=debug");
         let named = filter(&named).unwrap().to_string();
         assert!(!named.contains(&quiet), "{named}");
-        // A build for debugging has the finer lines, a released one has not.
+        // Debug builds include `trace` events, but release builds do not.
         let finest = filter("trace,storaged=trace").unwrap().to_string();
         let has = STATIC_MAX_LEVEL == LevelFilter::TRACE;
         assert_eq!(finest.contains("mareedb_storaged=trace"), has, "{finest}");

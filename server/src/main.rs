@@ -1,7 +1,7 @@
-//! The node: one executable, four roles.
+//! The server executable, which runs in one of four roles.
 //!
-//! Started by hand or by systemd it is the supervisor. Started by a supervisor, which it sees by its inheritance, it is the
-//! daemon of the role that it inherits. Nothing else lives here.
+//! When started manually or by systemd, it runs as the supervisor. When it finds resources inherited from a supervisor,
+//! it runs as the daemon of the inherited role.
 
 mod allocator;
 mod audit_file;
@@ -18,19 +18,21 @@ mod verify;
 
 use mareedb_ipc::Inheritance;
 
-/// Daemons allocate per request, and free on other threads. docs/performance.md compares it with the C library's allocator.
+/// Daemons allocate for every request and free on other threads. See docs/performance.md for a comparison of jemalloc
+/// with the C library's allocator.
 #[global_allocator]
 static ALLOCATOR: allocator::Allocator = allocator::Allocator;
 
-/// jemalloc's options, which it reads before its first use. A node is meant to be small, beside other programs: two arenas
-/// instead of four a core, as few threads here allocate much at the same time. Freed memory goes back to the system after a
-/// second, by a thread of the allocator's own, so that a daemon that has become idle is small again; its addresses too
-/// (`retain`), which a limit like `ulimit -d` counts.
+/// Options that jemalloc reads before the first allocation, tuned for a small footprint on a shared machine.
+///
+/// There are two arenas instead of four per core, because few threads allocate heavily at the same time. A background
+/// thread returns freed memory to the system after one second, so an idle daemon shrinks. `retain:false` also releases
+/// the address space, which counts against limits such as `ulimit -d`.
 #[unsafe(export_name = "_rjem_malloc_conf")]
 pub static ALLOCATOR_CONFIG: &[u8] =
     b"narenas:2,retain:false,dirty_decay_ms:1000,muzzy_decay_ms:0,background_thread:true,max_background_threads:1\0";
 
-// A build of the whole workspace enables the simulation in the daemons; such a build is for tests.
+// Building the whole workspace enables simulation in the daemons, so such a build is only for tests.
 const _: () = assert!(
     !mareedb_ipc::world::SIMULATED || cfg!(debug_assertions),
     "build the server without the simulation: cargo build --release -p maree-db-server"
@@ -38,9 +40,10 @@ const _: () = assert!(
 
 /// Runs the supervisor or a daemon.
 pub fn main() -> std::process::ExitCode {
-    // The feature applies to every executable of the package, also to this one. ./test builds it so, to build the daemons only once.
+    // The feature applies to every executable in the package, including the regular server. ./test enables it for both
+    // in order to compile the daemons only once.
     if cfg!(all(feature = "faults", not(debug_assertions))) && !env!("CARGO_BIN_NAME").ends_with("-faults") {
-        eprintln!("error: this executable was built with faults for tests; build it without --features faults");
+        eprintln!("error: this executable was built with fault injection for tests; rebuild it without --features faults");
         return mareedb_ipc::ExitCode::Usage.into();
     }
     if Inheritance::present() { daemon::run().into() } else { node::run().into() }
@@ -60,11 +63,11 @@ mod tests {
         ) -> c_int;
     }
 
-    /// The value of an option of jemalloc, whose size is that of `T`.
+    /// Reads a jemalloc option that has the same size as `T`.
     fn option<T: Default>(name: &CStr) -> T {
         let mut value = T::default();
         let mut len = size_of::<T>();
-        // SAFETY: the name ends with a zero, and the allocator writes at most `len` bytes, and only if it has exactly so many.
+        // SAFETY: `name` is NUL-terminated, and jemalloc writes at most `len` bytes, which is the size of `value`.
         let failed =
             unsafe { _rjem_mallctl(name.as_ptr(), (&raw mut value).cast(), &raw mut len, std::ptr::null_mut(), 0) };
         assert_eq!(failed, 0, "{name:?}");

@@ -1,4 +1,4 @@
-//! The command line of the node, as an operator or systemd starts it.
+//! The server's command line, as used by operators and systemd.
 
 use super::recover::{self, Format, Recover};
 use super::{audit_file, certificates, logging, settings, verify};
@@ -11,16 +11,17 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io::Write;
 use std::path::{Path, PathBuf};
 
-/// Where packages put the configuration file.
+/// The path at which packages install the configuration file.
 pub(crate) const DEFAULT_FILE: &str = "/etc/mareedb/maree-db.toml";
 
-/// Maree-DB: a node. Runs in the foreground; systemd starts it as the service mareedb.
+/// Run a Maree-DB node in the foreground. Under systemd, the service is named mareedb.
 ///
-/// SIGTERM and SIGINT stop it gracefully, a second one at once; SIGHUP applies log.level of the file. Exit codes: docs/exit-codes.md.
+/// SIGTERM or SIGINT stops the node gracefully, and a second signal stops it immediately. SIGHUP reloads log.level from
+/// the configuration file. See docs/exit-codes.md for the exit codes.
 #[derive(Parser)]
 #[command(name = "maree-db-server", version)]
 struct Arguments {
-    /// The configuration file.
+    /// Path to the configuration file.
     #[arg(
         long,
         value_name = "FILE",
@@ -28,13 +29,14 @@ struct Arguments {
         global = true
     )]
     config: PathBuf,
-    /// Only check the configuration file: exit code 0, or 78 with a list of what is wrong.
+    /// Validate the configuration file and exit with code 0, or list its errors and exit with code 78.
     #[arg(long)]
     check: bool,
-    /// Only verify the data directory of this stopped node, and change nothing: exit code 0, or 81 or 82 with the files that are damaged.
+    /// Verify the data directory of a stopped node without modifying it. Exit with code 0, or list the damaged files
+    /// and exit with code 81 or 82.
     #[arg(long, conflicts_with = "check")]
     verify: bool,
-    /// How --verify prints: `table` for people, `json` for programs.
+    /// Output format for --verify.
     #[arg(short, long, value_enum, default_value_t = Format::Table, requires = "verify")]
     output: Format,
     #[command(subcommand)]
@@ -43,7 +45,7 @@ struct Arguments {
 
 #[derive(clap::Subcommand)]
 enum Command {
-    /// Goes on without members that are lost for good, when most are: docs/runbooks/lost-majority.md.
+    /// Recover a cluster that has permanently lost a majority of its members (see docs/runbooks/lost-majority.md).
     #[command(subcommand)]
     Recover(Recover),
 }
@@ -86,7 +88,7 @@ pub fn run() -> ExitCode {
     let level = match logging::install("supervisor", &config.log, &config.log.level) {
         Ok(level) => level,
         Err(error) => {
-            let _ = writeln!(std::io::stderr(), "cannot log: {error}");
+            let _ = writeln!(std::io::stderr(), "cannot initialize logging: {error}");
             return ExitCode::Failed;
         }
     };
@@ -102,7 +104,7 @@ pub fn run() -> ExitCode {
     let _audit = match files {
         Ok(audit) => audit,
         Err(error) => {
-            tracing::error!("memory, descriptors or threads are short: {error}");
+            tracing::error!("cannot start the node: out of memory, file descriptors or threads: {error}");
             return ExitCode::Failed;
         }
     };
@@ -115,7 +117,7 @@ pub fn run() -> ExitCode {
     mareedb_supervisor::run(config, options)
 }
 
-/// Handles SIGHUP: checks the whole file, then applies its log level.
+/// Returns the SIGHUP handler, which validates the whole file and then applies its log level.
 fn reload(path: PathBuf, started_with: Config, level: logging::Level) -> Reload {
     Box::new(move || {
         let new = settings::load(&path)?;
@@ -123,7 +125,7 @@ fn reload(path: PathBuf, started_with: Config, level: logging::Level) -> Reload 
         let changed = changed_beyond_level(&started_with, &new);
         if !changed.is_empty() {
             tracing::warn!(
-                "{} has other changes than log.level, which apply after a restart of the node: {}",
+                "only log.level was reloaded from {}; restart the node to apply the other changes: {}",
                 Path::display(&path),
                 changed.join(", ")
             );
@@ -132,7 +134,7 @@ fn reload(path: PathBuf, started_with: Config, level: logging::Level) -> Reload 
     })
 }
 
-/// Names of the settings that differ, except `log.level`.
+/// Returns the names of the settings that differ, except `log.level`.
 fn changed_beyond_level(old: &Config, new: &Config) -> Vec<String> {
     let settings = |config: &Config| {
         let sections = serde_json::to_value(config).unwrap_or_default();

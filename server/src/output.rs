@@ -1,8 +1,8 @@
-//! Log output to stderr that never blocks: a reader that does not read stops no daemon.
+//! Non-blocking log output to stderr, so that a stalled reader cannot stall a daemon.
 //!
-//! All four processes write to the same pipe. If it is full (a stuck journal, a test that reads too late), a blocking write would
-//! stop a daemon's main loop, which then is killed as hung, or the supervisor itself. So a line that finds no room is dropped,
-//! and the next one that finds some is preceded by the number of dropped lines.
+//! All four processes write to the same pipe. If it is full (for example because the journal is stuck or a test reads
+//! too late), a blocking write would stall the supervisor or get a daemon killed as hung. Lines that do not fit are
+//! therefore dropped, and the next line written is preceded by the number of dropped lines.
 
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use std::io::{self, Write};
@@ -11,7 +11,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use tracing_subscriber::fmt::MakeWriter;
 
-/// What a pipe takes without blocking once poll(2) says that it is writable (PIPE_BUF).
+/// Number of bytes that a pipe accepts without blocking once poll(2) reports it as writable (PIPE_BUF).
 const CHUNK_BYTES: usize = 4096;
 
 /// A writer that drops lines instead of blocking.
@@ -26,12 +26,12 @@ struct Shared {
 }
 
 impl Output {
-    /// Writes to a duplicate of stderr.
+    /// Creates a writer for a duplicate of stderr.
     pub fn stderr() -> io::Result<Output> {
         Ok(Output::over(io::stderr().as_fd().try_clone_to_owned()?))
     }
 
-    /// Writes to this descriptor.
+    /// Creates a writer for `fd`.
     pub fn over(fd: OwnedFd) -> Output {
         let dropped = AtomicU64::new(0);
         Output { shared: Arc::new(Shared { fd, dropped }) }
@@ -44,11 +44,12 @@ impl Output {
         ready == Ok(1) && writable
     }
 
-    /// Writes as much as has room, which is nearly always the whole line. Returns whether all of it was written.
+    /// Writes as much of `bytes` as fits, which is nearly always the whole line. Returns whether everything was
+    /// written.
     fn write_if_room(&self, bytes: &[u8]) -> bool {
         for chunk in bytes.chunks(CHUNK_BYTES) {
-            // Two processes may race for the last page: then one write blocks until the reader has taken a page, which is rare
-            // and short.
+            // Two processes may race for the last free page. One write then blocks until the reader consumes a page,
+            // which is rare and brief.
             if !self.has_room() || nix::unistd::write(&self.shared.fd, chunk).is_err() {
                 return false;
             }
@@ -58,11 +59,11 @@ impl Output {
 }
 
 impl Write for Output {
-    /// Never fails and never returns a partial write: lines without room are counted as dropped.
+    /// Always reports a complete write. Lines that do not fit are counted as dropped.
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         let dropped = self.shared.dropped.swap(0, Ordering::Relaxed);
         let reported = dropped == 0
-            || self.write_if_room(format!("[{dropped} lines of log were dropped: stderr was full]\n").as_bytes());
+            || self.write_if_room(format!("[{dropped} log lines were dropped: stderr was full]\n").as_bytes());
         if !reported {
             self.shared.dropped.fetch_add(dropped + 1, Ordering::Relaxed);
         } else if !self.write_if_room(bytes) {
@@ -92,7 +93,7 @@ mod tests {
         let (mut reader, writer) = io::pipe().unwrap();
         let mut output = Output::over(OwnedFd::from(writer));
         let line = [b"x".repeat(999), b"\n".to_vec()].concat();
-        // More than any default pipe holds (64 KiB, or one page for a user with many pipes).
+        // Write more than a default pipe holds (64 KiB, or one page for a user with many pipes).
         for _ in 0..200 {
             output.write_all(&line).unwrap();
         }
@@ -104,7 +105,7 @@ mod tests {
         drop(output);
         let mut rest = String::new();
         reader.read_to_string(&mut rest).unwrap();
-        let tail = format!("[{lost} lines of log were dropped: stderr was full]\nafter\n");
+        let tail = format!("[{lost} log lines were dropped: stderr was full]\nafter\n");
         assert!(rest.ends_with(&tail), "{}", &rest[rest.len() - 100..]);
     }
 }

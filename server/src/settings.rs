@@ -1,16 +1,16 @@
-//! Loads the configuration file, with the checks that need more than the file: the log filter's, by the library that applies it, and whether the node
-//! has data.
+//! Loads the configuration file and adds the checks that depend on the logging library or on the contents of the data
+//! directory.
 
 use super::logging;
 use mareedb_config::{Config, why_never_found};
 use std::path::Path;
 
-/// Reads and checks the file; the error lists what is wrong with it.
+/// Reads and validates the configuration file. The error lists all problems found.
 pub fn load(path: &Path) -> Result<Config, String> {
     mareedb_config::load_with(path, |config| {
         let filter = logging::filter(&config.log.level).err();
         let filter = filter.map(|message| ("log.level".to_owned(), message));
-        // A member knows the others, whatever its file says.
+        // An existing member knows its peers regardless of its configuration.
         let has_data = Path::new(&config.server.data_dir).join("log/shard-0").is_dir();
         let never_found = why_never_found(&config.cluster).filter(|_| !has_data);
         filter.into_iter().chain(never_found).collect()
@@ -35,7 +35,7 @@ mod tests {
         let lines: Vec<&str> = report.lines().collect();
         assert_eq!(lines.len(), 2, "{report}");
         assert!(lines[0].starts_with("x:2: server.rest_prt: "), "{report}");
-        assert!(lines[1].starts_with("x:4: log.level: \"loud=very\" is no filter"), "{report}");
+        assert!(lines[1].starts_with("x:4: log.level: \"loud=very\" is not a valid filter"), "{report}");
         let report = loaded("[log]\nlevel = \"warning\"\n").unwrap_err();
         assert!(report.starts_with("x:2: log.level: 'warning' is"), "{report}");
     }

@@ -1,12 +1,12 @@
-//! Threads beside a process's main loop.
+//! Background threads that run alongside a process's main loop.
 
 use nix::sys::signal::{SigSet, SigmaskHow};
 use std::io;
 
-/// Starts a thread that takes no signal. Main loops read theirs from a descriptor, and block them in their own threads only: the kernel would
-/// deliver them to this one.
+/// Spawns a thread with all signals blocked. Main loops read signals from a descriptor and block them only on their own
+/// threads, so the kernel would otherwise deliver them to the new thread.
 pub fn spawn(name: &str, work: impl FnOnce() + Send + 'static) -> io::Result<()> {
-    // A thread has its creator's mask from its first instruction on.
+    // The new thread inherits this mask, so its signals are blocked from its first instruction.
     let mask = SigSet::all().thread_swap_mask(SigmaskHow::SIG_BLOCK)?;
     let thread = std::thread::Builder::new().name(name.to_owned()).stack_size(512 << 10).spawn(work);
     mask.thread_set_mask()?;

@@ -1,4 +1,4 @@
-//! `maree-db-server --verify`: checks the data directory of a stopped node (docs/tamperlock.md).
+//! Implements `maree-db-server --verify`, which checks the data directory of a stopped node. See docs/tamperlock.md.
 
 use super::recover::Format;
 use base64::Engine;
@@ -11,13 +11,12 @@ use std::fs::{File, TryLockError};
 use std::io::{ErrorKind, IsTerminal, Write};
 use std::path::Path;
 
-/// What a directory without findings shows, and what not.
-const SOUND: &str = "ok: no file is edited, cut short or rotten, and log and state fit each other.
-An edit that has made all checksums anew shows only beside the other nodes: start this one, and run maree-db-cli tamperlock seal";
-const WAY_OUT: &str = "Nothing was changed. A node with a chain gets a damaged state anew from the others when it is started: docs/runbooks/chain-mismatch.md
-For a damaged log or manifest, or a node that is alone: docs/runbooks/lost-node.md";
+/// The message for a directory without findings, which also states the limits of an offline check.
+const SOUND: &str = "ok: no file is modified, truncated or corrupt, and the log matches the state.\nTampering that also recomputed all checksums can be detected only by comparing nodes: start this node and run maree-db-cli tamperlock seal";
+const WAY_OUT: &str = "Nothing was changed. A node with a TamperLock chain rebuilds damaged state from its peers when it starts: see docs/runbooks/chain-mismatch.md\nFor a damaged log or manifest, or a standalone node, see docs/runbooks/lost-node.md";
 
-/// Holds the directory's lock, so that no node starts meanwhile. `None`: there is no such file, as in some copies.
+/// Locks the data directory so that no node can start on it. Returns `None` if the lock file does not exist, as in some
+/// copied directories.
 pub fn lock(data_dir: &Path) -> Result<Option<File>, (ExitCode, String)> {
     let failed = |path: &Path, error: std::io::Error| {
         let exit = match error.kind() {
@@ -28,7 +27,7 @@ pub fn lock(data_dir: &Path) -> Result<Option<File>, (ExitCode, String)> {
     };
     let mut entries = data_dir.read_dir().map_err(|it| failed(data_dir, it))?;
     if entries.next().is_none() {
-        let why = format!("{} is empty: no node has run here", data_dir.display());
+        let why = format!("{} is empty: no node has used this directory. Check server.data_dir", data_dir.display());
         return Err((ExitCode::Io, why));
     }
     let path = data_dir.join("LOCK");
@@ -39,7 +38,7 @@ pub fn lock(data_dir: &Path) -> Result<Option<File>, (ExitCode, String)> {
     match file.try_lock() {
         Ok(()) => Ok(Some(file)),
         Err(TryLockError::WouldBlock) => {
-            let why = "the node runs: stop it first (systemctl stop mareedb), or have all nodes check themselves: maree-db-cli tamperlock seal";
+            let why = "the node is running: stop it first (systemctl stop mareedb), or verify all nodes online with maree-db-cli tamperlock seal";
             Err((ExitCode::Locked, why.into()))
         }
         Err(TryLockError::Error(error)) => Err(failed(&path, error)),
@@ -50,7 +49,7 @@ fn line(verified: &Verified) -> String {
     let Verified { group, applied, entries, .. } = verified;
     let chain = verified.head.map_or("no chain yet".into(), |head| {
         let (size, root) = (head.size, STANDARD.encode(head.root));
-        format!("chain of {size} leaves, root {root}; {entries} entries of the log fit their leaves")
+        format!("chain of {size} leaves, root {root}; {entries} log entries match their leaves")
     });
     format!("{group}: state up to entry {applied}; {chain}\n")
 }
@@ -82,7 +81,7 @@ fn document(report: &Report) -> String {
     format!("{document:#}")
 }
 
-/// Verifies a data directory whose lock the caller holds. A terminal shows the progress.
+/// Verifies the data directory, showing progress if stderr is a terminal. The caller must hold the directory's lock.
 pub fn with_progress(config: &Config) -> Report {
     let show = |text: &str| {
         if std::io::stderr().is_terminal() {
@@ -94,7 +93,7 @@ pub fn with_progress(config: &Config) -> Report {
     report
 }
 
-/// Ends with 0, or with the code of the first finding.
+/// Runs the verification. Returns the exit code of the first finding, or success if there are none.
 pub fn run(config: &Config, format: Format) -> ExitCode {
     let _lock = match lock(Path::new(&config.server.data_dir)) {
         Ok(lock) => lock,

@@ -1,9 +1,11 @@
-//! Finds the address that other nodes dial to reach this one.
+//! Determines the address that this node advertises to its peers.
 //!
-//! `advertise_addr`, else a specific `listen_addr`, else the entry of `peers` that is this machine's, else the source address
-//! toward the peers if it is the same for all and no loopback. Members dial each other by this address, so a guess that may be
-//! wrong is an error with a remedy, and so is an address on loopback unless all peers are there. consensusd has no sockets and
-//! finds the address in the configuration that it inherits.
+//! The candidates, in order, are `advertise_addr`, a non-wildcard `listen_addr`, this machine's entry in `peers`, and
+//! the source address of the route to the peers if it is the same for all of them and not loopback.
+//!
+//! Members dial each other at this address, so an ambiguous result is an error rather than a guess. A loopback address
+//! is also an error unless all peers are on loopback. consensusd has no sockets and reads the result from its inherited
+//! configuration.
 
 use crate::dns::{Addresses, look_up};
 use crate::retry::{Attempt, retry};
@@ -17,41 +19,41 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr, UdpSocket};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-/// The machine's addresses, behind a trait for tests.
+/// The machine's network configuration, abstracted so that tests can fake it.
 pub trait Network {
-    /// The addresses that a host name resolves to; none: it cannot be resolved.
+    /// Returns the addresses of a host name, or an empty list if it cannot be resolved.
     fn resolve(&self, host: &str) -> Vec<IpAddr>;
-    /// Whether an interface of this machine has the address.
+    /// Returns whether `address` belongs to an interface of this machine.
     fn is_local(&self, address: IpAddr) -> bool;
-    /// The address that this machine would use toward another one. Sends nothing.
+    /// Returns the source address of the route to `address`. Sends no packets.
     fn source_toward(&self, address: IpAddr) -> Option<IpAddr>;
-    /// The interfaces over which others can be discovered.
+    /// Returns the interfaces that support multicast and can therefore be used for discovery.
     fn with_multicast(&self) -> Vec<Interface>;
-    /// The address that this node had when it was last started.
+    /// Returns the address that this node used at its previous start.
     fn last_address(&self) -> Option<IpAddr>;
 }
 
-/// The file with that address, in the data directory.
+/// Returns the path of the file in the data directory that stores the previous address.
 fn last_file(config: &Config) -> PathBuf {
     Path::new(&config.server.data_dir).join("address")
 }
 
-/// Remembers the address of a node for its next start.
+/// Saves the node's address for its next start.
 pub(crate) fn remember(config: &Config, address: &str) {
     let machine = Machine { resolved: Addresses::new(), last: None };
-    // Without a default route the right interface may only be late.
+    // Save only the address of the default route. Without that route, the right interface may not be up yet.
     let is_sure = default_source(&machine).is_some_and(|source| source.to_string() == address);
     let file = last_file(config);
     if !is_sure || fs::read_to_string(&file).is_ok_and(|last| last == address) {
         return;
     }
-    // Without it the address is chosen anew.
+    // If the write fails, the next start selects an address again.
     if let Err(error) = fs::write(&file, address) {
-        tracing::debug!(%error, "{} is not written", file.display());
+        tracing::debug!(%error, "cannot write {}", file.display());
     }
 }
 
-/// The real machine, with the host names that were looked up.
+/// The real network configuration, with host names resolved in advance.
 pub(crate) struct Machine {
     resolved: Addresses,
     last: Option<IpAddr>,
@@ -61,11 +63,11 @@ impl Network for Machine {
     fn resolve(&self, host: &str) -> Vec<IpAddr> {
         self.resolved.get(host).cloned().unwrap_or_default()
     }
-    /// Asks the interfaces: with the sysctl ip_nonlocal_bind, which is common beside a floating address, a bind to any address
-    /// succeeds.
+    /// Checks the interface list instead of trying to bind. With the `ip_nonlocal_bind` sysctl, which is common with
+    /// floating IPs, binding to any address succeeds.
     fn is_local(&self, address: IpAddr) -> bool {
         let address = address.to_canonical();
-        // The interface shows one address of 127.0.0.0/8, but all are local.
+        // The interface lists only one address in 127.0.0.0/8, but all of them are local.
         if address.is_loopback() {
             return true;
         }
@@ -89,7 +91,7 @@ impl Network for Machine {
     }
 }
 
-/// Finds the address, trying for up to `limit`: names and interfaces may come up a moment after the node.
+/// Determines the address, retrying for up to `timeout` because DNS and interfaces may come up shortly after the node.
 pub(crate) fn find(config: &Config, limit: Duration, signals: &Signals) -> Result<String, StartError> {
     let began = Instant::now();
     let hosts: Vec<&str> = if configured_host(config).is_none_or(is_loopback) {
@@ -111,7 +113,7 @@ pub(crate) fn find(config: &Config, limit: Duration, signals: &Signals) -> Resul
     })
 }
 
-/// The address in the settings; `None`: it follows from the peers.
+/// Returns the configured address, or `None` if it must be derived from the peers.
 fn configured_host(config: &Config) -> Option<&str> {
     if let Some(address) = &config.server.advertise_addr {
         return Some(without_brackets(address));
@@ -121,7 +123,7 @@ fn configured_host(config: &Config) -> Option<&str> {
     (!any).then_some(listen)
 }
 
-/// Host and port of each entry of `cluster.peers`.
+/// Returns the host and port of each entry in `cluster.peers`.
 fn peers(config: &Config) -> impl Iterator<Item = (&str, u16)> {
     config.cluster.peers.iter().filter_map(|peer| {
         let (host, port) = peer.rsplit_once(':')?;
@@ -129,10 +131,10 @@ fn peers(config: &Config) -> impl Iterator<Item = (&str, u16)> {
     })
 }
 
-/// An entry of `cluster.peers`: its host, its port, and the addresses that the host has here.
+/// The host, port and locally resolved addresses of an entry in `cluster.peers`.
 type Peer<'a> = (&'a str, u16, Vec<IpAddr>);
 
-/// Applies the rules of this module, once.
+/// Makes a single attempt to select the address, following the rules in the module documentation.
 pub fn choose_address(config: &Config, network: &impl Network) -> Result<String, StartFailure> {
     let cluster = &config.cluster;
     let peers: Vec<Peer<'_>> = peers(config).map(|(host, port)| (host, port, network.resolve(host))).collect();
@@ -158,12 +160,13 @@ pub fn choose_address(config: &Config, network: &impl Network) -> Result<String,
         return Ok(address_without_peers(network));
     }
     if peers.is_empty() {
-        // The others know it there; and the address of the default route may be the same on all machines, as behind a virtual router.
+        // Prefer the previous address, because peers already know it. Also, the address of the default route may be the
+        // same on all machines, for example behind a virtual router.
         let last = network.last_address();
         let last = last.filter(|last| !last.is_loopback() && network.is_local(*last));
         return match (last, address_to_discover(&config.server.listen_addr, network)) {
             (Some(last), _) => Ok(last.to_string()),
-            // A member that knows the others.
+            // This is an existing member, which already knows its peers.
             (None, Err(_)) if !cluster.auto_discover => Ok(address_without_peers(network)),
             (None, found) => found,
         };
@@ -178,52 +181,52 @@ pub fn choose_address(config: &Config, network: &impl Network) -> Result<String,
     match sources[..] {
         [] => Err(undetermined("there is no route to any of cluster.peers, or no peer's name can be resolved".into())),
         [source] if source.is_loopback() => Err(undetermined(format!(
-            "toward cluster.peers this machine is {source}, which other machines cannot dial"
+            "the route to cluster.peers uses the loopback address {source}, which other machines cannot reach"
         ))),
         [source] => Ok(source.to_string()),
         _ => Err(undetermined(format!(
-            "this machine has different addresses toward different peers: {}",
+            "the routes to the peers use different source addresses: {}",
             sources.iter().map(IpAddr::to_string).collect::<Vec<_>>().join(", ")
         ))),
     }
 }
 
-/// Returns `host`, or an error if it is a loopback address and a peer is on another machine: there it would lead to that machine
-/// itself.
+/// Returns `host`, or an error if it is a loopback address and any peer is remote. Such a peer would dial itself.
 fn check_reachable(host: &str, peers: &[Peer<'_>]) -> Result<String, StartFailure> {
-    // A name may resolve to loopback on its own machine and to another address on all others: that is fine.
+    // A host name is allowed to resolve to loopback on its own machine and to another address everywhere else.
     let is_elsewhere = |(peer, _, addresses): &&Peer<'_>| {
         let here = !addresses.is_empty() && addresses.iter().all(|address| address.to_canonical().is_loopback());
         !here && !is_loopback(peer)
     };
     match peers.iter().find(is_elsewhere) {
         Some((other, ..)) if is_loopback(host) => Err(StartFailure {
-            // Not Config, as below: whether a name is of this machine is known only after it was resolved.
+            // As in `undetermined`, this is not `Config`, because the result depends on name resolution.
             code: ExitCode::Unavailable,
-            what: format!("other nodes cannot reach this one at {host}"),
-            why: format!("that is each machine itself, and {other} of cluster.peers is another one"),
+            what: format!("other nodes cannot reach this node at {host}"),
+            why: format!("it is a loopback address, but {other} in cluster.peers is a remote host"),
             remedy:
-                "set server.advertise_addr to the address of this machine that the others dial, and list this node in \
-                     cluster.peers by that address or not at all"
+                "set server.advertise_addr to an address of this machine that the other nodes can reach, and either list this node in cluster.peers by that address or omit it"
                     .to_owned(),
         }),
         _ => Ok(host.to_owned()),
     }
 }
 
-/// The address of the default route.
+/// Returns the source address of the default route.
 fn default_source(network: &impl Network) -> Option<IpAddr> {
-    // TEST-NET-1 of RFC 5737: nobody is there, and nothing is sent.
+    // This address is in TEST-NET-1 (RFC 5737), which no host uses. No packet is sent.
     network.source_toward(IpAddr::V4(Ipv4Addr::new(192, 0, 2, 1)))
 }
 
-/// The address of a node without peers: that of the default route, which later members would use, else loopback.
+/// Returns the address for a node without peers: that of the default route, which future members would use, or else
+/// loopback.
 fn address_without_peers(network: &impl Network) -> String {
     let source = default_source(network);
     source.unwrap_or(IpAddr::V4(Ipv4Addr::LOCALHOST)).to_string()
 }
 
-/// The address at which others are to discover this node: that of the default route, or the only one in a network with multicast.
+/// Returns the address to announce for discovery: that of the default route, or else the only address on a multicast
+/// interface.
 fn address_to_discover(listens: &str, network: &impl Network) -> Result<String, StartFailure> {
     let listens = without_brackets(listens).parse::<IpAddr>();
     let only_v4 = listens.is_ok_and(|address| address.is_ipv4());
@@ -243,10 +246,10 @@ fn address_to_discover(listens: &str, network: &impl Network) -> Result<String, 
     let choice = if v4.is_empty() { usable.iter().collect() } else { v4 };
     match choice[..] {
         [] => Err(StartFailure {
-            remedy: "connect it to the network of the others, or list them in cluster.peers"
+            remedy: "connect this machine to the network of the other nodes, or list them in cluster.peers"
                 .to_owned(),
             ..undetermined(
-                "cluster.auto_discover needs an interface with multicast and an address, and this machine has none that is up"
+                "cluster.auto_discover needs an interface with multicast and an address, but no such interface is up"
                     .into(),
             )
         }),
@@ -254,7 +257,7 @@ fn address_to_discover(listens: &str, network: &impl Network) -> Result<String, 
         _ => {
             let names: Vec<String> = choice.iter().map(ToString::to_string).collect();
             let why = format!(
-                "there is no default route, and others could be discovered over several interfaces: {}",
+                "there is no default route, and discovery could use any of several interfaces: {}",
                 names.join(", ")
             );
             Err(undetermined(why))
@@ -268,9 +271,9 @@ fn without_brackets(host: &str) -> &str {
 
 fn undetermined(why: String) -> StartFailure {
     StartFailure {
-        // Not Config: at boot the network may only be late, and a later start works.
+        // This is not `Config`, because the network may not be up yet at boot and a later start can succeed.
         code: ExitCode::Unavailable,
-        what: "cannot determine the address by which other nodes reach this one".to_owned(),
+        what: "cannot determine the address to advertise to other nodes".to_owned(),
         why,
         remedy: "set server.advertise_addr to this node's address".to_owned(),
     }
@@ -280,10 +283,11 @@ fn undetermined(why: String) -> StartFailure {
 mod tests {
     use super::*;
 
-    /// Of TEST-NET-1: no machine has it.
+    /// An address in TEST-NET-1, which is not assigned to any machine.
     const STRANGER: IpAddr = IpAddr::V4(Ipv4Addr::new(192, 0, 2, 1));
 
-    /// A machine with these addresses; toward `10.x` it is 10.0.0.1, toward `172.x` 172.16.0.1, toward 127.x 127.0.0.1.
+    /// A fake machine with the given addresses. Its source address is 10.0.0.1 for `10.x`, 172.16.0.1 for `172.x`, and
+    /// 127.0.0.1 for `127.x`.
     struct Fake(&'static [&'static str]);
     impl Network for Fake {
         fn resolve(&self, host: &str) -> Vec<IpAddr> {
@@ -321,7 +325,7 @@ mod tests {
             all.filter(|one| !one.address.is_loopback()).collect()
         }
         fn last_address(&self) -> Option<IpAddr> {
-            // A machine that has this address had it before.
+            // This takes effect only for fake machines that still have the address.
             Some("10.7.7.7".parse().unwrap())
         }
     }
@@ -355,22 +359,23 @@ mod tests {
         assert_eq!(find(&all_here, listen).unwrap(), "127.0.0.3");
         assert_eq!(find(&all_here, advertise("127.0.0.1")).unwrap(), "127.0.0.1");
         assert_eq!(find(&[], advertise("::1")).unwrap(), "::1");
-        // Other ports of this machine.
+        // The peers use other ports on the same machine.
         let ports = ["localhost:7001", "localhost:7002", "127.0.0.1:7003"];
         assert_eq!(find(&ports, |_| ()).unwrap(), "localhost");
         for other in ["10.0.0.2:7001", "db2.example:7001", "lost.example:7001"] {
             for own in ["localhost:7001", "127.0.0.1:7001"] {
                 let why = find(&[own, other], |_| ()).unwrap_err();
-                assert!(why.contains("each machine itself"), "{own}, {other}: {why}");
+                assert!(why.contains("is a loopback address"), "{own}, {other}: {why}");
             }
             for why in [
                 find(&[other], listen).unwrap_err(),
                 find(&["127.0.0.2:7001", other], advertise("127.0.0.1")).unwrap_err(),
             ] {
-                assert!(why.contains("each machine itself"), "{other}: {why}");
+                assert!(why.contains("is a loopback address"), "{other}: {why}");
             }
         }
-        // Some distributions' /etc/hosts resolves the machine's own name to loopback; the others resolve it to another address.
+        // On some distributions, /etc/hosts maps the machine's own name to loopback, while peers resolve it to a
+        // routable address.
         let name = find(&["here.example:7001", "10.0.0.2:7001"], |_| ());
         assert_eq!(name.unwrap(), "here.example");
     }
@@ -385,7 +390,7 @@ mod tests {
 
     #[test]
     fn otherwise_it_is_the_source_address_toward_all_peers() {
-        // The guide's files list the other nodes only.
+        // The configurations in the clustering guide list only the other nodes.
         let guide = find(&["192.168.1.11:7001", "192.168.1.12:7001"], |_| ());
         assert_eq!(guide.unwrap(), "10.0.0.1");
         let partly = find(&["10.0.0.2:7001", "lost.example:7001"], |_| ());
@@ -408,7 +413,7 @@ mod tests {
             config.server.listen_addr = listens.into();
             choose_address(&config, &Fake(machine)).map_err(|failure| failure.to_string())
         };
-        // Its default route is from 10.0.0.1.
+        // The source address of the default route is 10.0.0.1.
         let cases: [(&'static [&'static str], &str, Result<&str, &str>); 7] = [
             (&["172.16.0.1", "10.0.0.1"], "0.0.0.0", Ok("10.0.0.1")),
             (&["10.0.0.1", "10.7.7.7"], "0.0.0.0", Ok("10.7.7.7")),
@@ -444,13 +449,13 @@ mod tests {
         assert!(machine.is_local("127.8.9.10".parse().unwrap()));
         assert!(!machine.is_local(STRANGER));
         assert_eq!(machine.source_toward(local), Some(local));
-        // The source address toward others is a local one.
+        // The source address of an outgoing route must be local.
         if let Some(own) = machine.source_toward(STRANGER) {
             assert!(machine.is_local(own), "{own}");
         }
     }
 
-    /// In a network namespace of this thread's own, so that the machine's setting stays.
+    /// Runs in a private network namespace, so that the machine's sysctl is not changed.
     #[test]
     fn an_address_is_not_local_because_it_can_be_bound() {
         use nix::sched::{CloneFlags, unshare};
@@ -464,7 +469,7 @@ mod tests {
                 return;
             }
             let resolved = Addresses::new();
-            std::net::TcpListener::bind((STRANGER, 0)).expect("what the setting is for");
+            std::net::TcpListener::bind((STRANGER, 0)).expect("ip_nonlocal_bind should allow the bind");
             assert!(!Machine { resolved, last: None }.is_local(STRANGER));
         })
         .join()

@@ -1,4 +1,5 @@
-//! `admin.sock` in the data directory. Who may open it can read the data anyway, and administers the node without credentials (SEC-14).
+//! The `admin.sock` socket in the data directory. It grants admin access without credentials, because any user who can
+//! open it can already read the data (SEC-14).
 
 use mareedb_config::ADMIN_SOCKET;
 use std::fs::{self, File, Permissions};
@@ -8,25 +9,26 @@ use std::os::unix::fs::PermissionsExt;
 use std::os::unix::net::UnixListener;
 use std::path::{Path, PathBuf};
 
-/// The listening socket. Its file is removed with it.
+/// The listening admin socket. Dropping it removes the socket file.
 pub(crate) struct AdminSocket {
     listener: UnixListener,
     dir: File,
 }
 
-/// The socket by the directory's descriptor: an address has 107 bytes at most.
+/// Returns a path to the socket through the directory's descriptor, because socket addresses are limited to 107 bytes.
 fn short_path(dir: &File) -> PathBuf {
     format!("/proc/self/fd/{}/{ADMIN_SOCKET}", dir.as_raw_fd()).into()
 }
 
 impl AdminSocket {
-    /// To be called with the directory's lock, and before other threads make files.
+    /// Binds the socket. The caller must hold the directory's lock. This temporarily changes the umask, so call it
+    /// before other threads create files.
     pub(crate) fn bind(data_dir: &Path) -> io::Result<AdminSocket> {
         let dir = File::open(data_dir)?;
         let path = short_path(&dir);
-        // That of a node that was killed.
+        // Remove any stale socket left by a node that was killed.
         let _ = fs::remove_file(&path);
-        // Nobody else is to connect before the mode is set.
+        // Prevent other users from connecting before the permissions are set.
         let mask = nix::sys::stat::umask(nix::sys::stat::Mode::from_bits_truncate(0o077));
         let listener = UnixListener::bind(&path);
         nix::sys::stat::umask(mask);
@@ -42,7 +44,7 @@ impl AdminSocket {
 
 impl Drop for AdminSocket {
     fn drop(&mut self) {
-        // The next start removes it otherwise.
+        // If this fails, the next start removes the file.
         let _ = fs::remove_file(short_path(&self.dir));
     }
 }

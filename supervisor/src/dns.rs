@@ -1,8 +1,9 @@
-//! DNS look-ups that do not block the supervisor.
+//! DNS lookups that do not block the supervisor.
 //!
-//! getaddrinfo takes as long as the resolver's time limits, one name after the other, and no signal interrupts it, since the
-//! supervisor blocks them. So each name that is not an address gets a thread, and the start waits for all of them together, up to
-//! its limit or until a stop is asked for. A thread that is given up ends with the process, or when the resolver does.
+//! `getaddrinfo` can block for the resolver's full timeout on each name, and signals cannot interrupt it because the
+//! supervisor blocks them. Each host name is therefore resolved on its own thread. Startup waits for all of them until
+//! its timeout expires or a stop is requested. An abandoned thread runs until the resolver returns or the process
+//! exits.
 
 use crate::signals::Signals;
 use crate::start_error::StartError;
@@ -13,13 +14,13 @@ use std::time::{Duration, Instant};
 
 const STEP: Duration = Duration::from_millis(20);
 
-/// The addresses of each host. A name that was not resolved in time is missing.
+/// The addresses of each host. Names that were not resolved in time are absent.
 pub(crate) type Addresses = HashMap<String, Vec<IpAddr>>;
 
-/// Resolves all hosts, waiting for at most `limit`.
+/// Resolves all hosts, waiting for at most `timeout`.
 ///
 /// # Errors
-/// A stop was asked for.
+/// Returns [`StartError::Stopped`] if a stop is requested while waiting.
 pub(crate) fn look_up(hosts: &[&str], limit: Duration, signals: &Signals) -> Result<Addresses, StartError> {
     look_up_by(resolve, hosts, limit, signals)
 }
@@ -43,10 +44,10 @@ fn look_up_by(
             continue;
         }
         let (sender, host) = (sender.clone(), (*host).to_owned());
-        // Without a thread the name counts as not resolved; the caller tries again.
+        // If the thread cannot be spawned, the name remains unresolved and the caller retries.
         let _ = std::thread::Builder::new().name("names".to_owned()).spawn(move || {
             let resolved = resolve(&host);
-            // Fails once the start has given the name up.
+            // The send fails if the lookup was abandoned.
             let _ = sender.send((host, resolved));
         });
     }
@@ -73,7 +74,7 @@ mod tests {
 
     const LONG: Duration = Duration::from_secs(600);
 
-    /// A resolver that does not answer for one name.
+    /// A resolver that hangs on one name.
     fn slow(host: &str) -> Vec<IpAddr> {
         if host == "lost.example" {
             std::thread::sleep(LONG);
@@ -95,7 +96,7 @@ mod tests {
     #[test]
     fn a_stop_ends_a_look_up() {
         let signals = Signals::take().unwrap();
-        // To this thread, which has it blocked.
+        // The signal goes to this thread, which has blocked it.
         raise(Signal::SIGTERM).unwrap();
         let stopped = look_up_by(slow, &["lost.example"], LONG, &signals);
         assert!(matches!(stopped, Err(StartError::Stopped)));

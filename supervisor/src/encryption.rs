@@ -1,11 +1,12 @@
-//! Finds out whether a directory is on an encrypted device.
+//! Detects whether a directory is on an encrypted device.
 
 use nix::libc;
 use std::fs;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
-/// Whether all of its file system is on dm-crypt. `false` also where that cannot be seen: fscrypt, ZFS, btrfs, a provider's disks.
+/// Returns whether the file system of `dir` is entirely on dm-crypt. Returns `false` if encryption cannot be detected,
+/// as with fscrypt, ZFS, btrfs or a cloud provider's disks.
 pub(crate) fn is_encrypted(dir: &Path) -> bool {
     fs::metadata(dir).is_ok_and(|dir| {
         let device = format!("/sys/dev/block/{}:{}", libc::major(dir.dev()), libc::minor(dir.dev()));
@@ -13,12 +14,12 @@ pub(crate) fn is_encrypted(dir: &Path) -> bool {
     })
 }
 
-/// Of a device itself, or of all that it is made from.
+/// Returns whether the device itself or all of its underlying devices use dm-crypt.
 fn is_crypt(device: &Path) -> bool {
     let uuid = fs::read_to_string(device.join("dm/uuid")).unwrap_or_default();
     let below = fs::read_dir(device.join("slaves")).into_iter().flatten().flatten();
     let below: Vec<bool> = below.map(|below| is_crypt(&below.path())).collect();
-    // Verity and integrity devices have the prefix, too.
+    // The `CRYPT-` prefix is not sufficient, because dm-verity and dm-integrity devices also have it.
     let is_own = ["CRYPT-LUKS", "CRYPT-PLAIN"].iter().any(|kind| uuid.starts_with(kind));
     is_own || (!below.is_empty() && !below.contains(&false))
 }

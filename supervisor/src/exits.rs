@@ -1,4 +1,4 @@
-//! Classifies a daemon's exit: the cause for the restart policy, and the record for people.
+//! Classifies a daemon's exit into a cause for the restart policy and a record for operators.
 
 use crate::plan::{ExitCause, KillReason};
 use crate::spawn::ExitStatus;
@@ -7,10 +7,11 @@ use mareedb_ipc::{BoardReader, Cell, CorruptLink, ExitCode, Gauge, LastExit, Rol
 use nix::libc;
 use nix::sys::signal::Signal;
 
-/// Longest reason in the record; the journal has all of it.
+/// Maximum length of the reason in an exit record. The journal has the full text.
 const REASON_BYTES_MAX: usize = 1200;
 
-/// Determines cause and record from exit status and board. `attached`: this run has written to the board.
+/// Derives the cause and the exit record from the exit status and the status page. `attached` indicates whether this
+/// run wrote to the status page.
 pub(crate) fn classify(
     role: Role,
     ended: ExitStatus,
@@ -18,7 +19,7 @@ pub(crate) fn classify(
     attached: bool,
     board: &BoardReader,
 ) -> (ExitCause, LastExit) {
-    // If it never attached, this is the exit reason of the previous run.
+    // If the daemon never attached, the stored exit reason belongs to the previous run.
     let exit_reason: String = board.read(Cell::ExitReason).filter(|_| attached).unwrap_or_default();
     let cause = match ended {
         _ if has_disk_fault(board) => ExitCause::NeedsOperator(ExitCode::DiskFault),
@@ -29,7 +30,7 @@ pub(crate) fn classify(
     if !exit_reason.is_empty() {
         reason.push_str(": ");
         reason.push_str(&exit_reason);
-        // The record has to fit into a cell of the board.
+        // The record must fit in a cell of the status page.
         reason.truncate(reason.floor_char_boundary(REASON_BYTES_MAX));
     }
     let (signal, code) = match ended {
@@ -40,21 +41,21 @@ pub(crate) fn classify(
     (cause, exit)
 }
 
-/// Whether the daemon reports that its disk failed. It does so as soon as it knows: it may not live to exit with the code, since
-/// marking the data directory takes as long as the sick disk does (STO-FAULT).
+/// Returns whether the daemon has reported a disk fault. A daemon reports the fault immediately, because marking the
+/// data directory can block on the failing disk and the daemon may be killed before it can exit (STO-FAULT).
 fn has_disk_fault(board: &BoardReader) -> bool {
     board.get(Gauge::DiskFault) == 1
 }
 
-/// The node's exit code: the one that was decided on, unless a disk failed. A daemon that not even SIGKILL has ended yet has no
-/// exit to classify, but has reported the fault on its board (STO-FAULT).
+/// Returns the node's exit code, which is `decided` unless a disk failed. A daemon that has so far survived SIGKILL has
+/// no exit to classify, but its status page shows the fault (STO-FAULT).
 pub(crate) fn final_code<'a>(decided: ExitCode, mut boards: impl Iterator<Item = &'a BoardReader>) -> ExitCode {
     if boards.any(has_disk_fault) { ExitCode::DiskFault } else { decided }
 }
 
 fn cause_of(role: Role, code: i32, attached: bool, board: &BoardReader) -> ExitCause {
     match ExitCode::from_code(code) {
-        // Without a heartbeat the cell may be of the previous run.
+        // Without a heartbeat, the cell may belong to the previous run.
         Some(ExitCode::LinkCorrupt) if !attached => ExitCause::CorruptAttach,
         Some(ExitCode::LinkCorrupt) => {
             board.read::<CorruptLink>(Cell::CorruptLink).map_or(ExitCause::CorruptAttach, |report| blame(role, &report))
@@ -64,15 +65,16 @@ fn cause_of(role: Role, code: i32, attached: bool, board: &BoardReader) -> ExitC
     }
 }
 
-/// The cause of a corrupt link: whoever wrote the bad word is to blame, and the other end restarts too.
+/// Returns the exit cause for a corrupt link. The daemon that wrote the invalid word is blamed, and the other end is
+/// also restarted.
 fn blame(role: Role, report: &CorruptLink) -> ExitCause {
     let ends = [report.link.from, report.link.to];
-    // A daemon reports only links of its own; anything else is nonsense and must not bring down others.
+    // A daemon can report only its own links. Any other report is invalid and must not restart other daemons.
     if !ends.contains(&role) || ends.contains(&Role::Supervisor) {
         return ExitCause::Crash;
     }
     match (report.blame, ends) {
-        // The ring's header is corrupt, and it is not known by whom, nor what else is.
+        // The ring header is corrupt. Both the writer and the extent of the corruption are unknown.
         (Role::Supervisor, _) => ExitCause::CorruptAttach,
         (blamed, [from, other]) if blamed == from => ExitCause::CorruptLink { blamed, other },
         (blamed, [other, to]) if blamed == to => ExitCause::CorruptLink { blamed, other },
@@ -93,15 +95,15 @@ fn describe(ended: ExitStatus, killed: Option<KillReason>) -> String {
     };
     match killed {
         None => how,
-        Some(why) => format!("{how}, from the supervisor: {}", describe_kill(why)),
+        Some(why) => format!("{how}, killed by the supervisor: {}", describe_kill(why)),
     }
 }
 
 pub(crate) fn describe_kill(why: KillReason) -> &'static str {
     match why {
-        KillReason::Hung => "no heartbeat for too long",
-        KillReason::LinkReplaced => "a link that it shared was replaced",
-        KillReason::Escalation => "all daemons are restarted together",
+        KillReason::Hung => "no heartbeat within the timeout",
+        KillReason::LinkReplaced => "one of its shared-memory links was replaced",
+        KillReason::Escalation => "restarting all daemons",
         KillReason::StopLimit => "it did not stop in time",
     }
 }

@@ -1,8 +1,8 @@
-//! The log level that all four processes share, and that a reload changes.
+//! The reloadable log level that all four processes share.
 //!
-//! A memfd holds the level's text. Daemons inherit it and read it when they start and at every SIGHUP, so that one that is
-//! restarted after a reload logs at the same level as the others. Only the supervisor writes, and it sends SIGHUP afterwards: a
-//! starting daemon that read half a text reads again.
+//! The level is stored as text in a memfd. Daemons inherit it and read it at startup and on every SIGHUP, so a daemon
+//! that restarts after a reload uses the same level as the others. Only the supervisor writes the level. It sends
+//! SIGHUP afterwards, so a starting daemon that saw a partial write reads the level again.
 
 use mareedb_config::LEVEL_BYTES_MAX;
 use nix::sys::memfd::{MFdFlags, memfd_create};
@@ -11,17 +11,17 @@ use std::io;
 use std::os::fd::{AsRawFd, RawFd};
 use std::os::unix::fs::FileExt;
 
-/// The environment variable with the number of the inherited descriptor.
+/// The environment variable that holds the number of the inherited descriptor.
 pub const LEVEL_FD: &str = "MAREEDB_LOG_LEVEL_FD";
 
-/// The shared level.
+/// A log level stored in shared memory.
 #[derive(Debug)]
 pub struct SharedLevel {
     file: File,
 }
 
 impl SharedLevel {
-    /// Creates it with this text.
+    /// Creates a shared level with the initial value `text`.
     pub fn new(text: &str) -> io::Result<SharedLevel> {
         let file = File::from(memfd_create(c"mareedb-log-level", MFdFlags::MFD_CLOEXEC)?);
         let level = SharedLevel { file };
@@ -29,17 +29,17 @@ impl SharedLevel {
         Ok(level)
     }
 
-    /// What a daemon has inherited; `None`: it runs without a supervisor.
+    /// Returns the level that this daemon inherited, or `None` if it runs without a supervisor.
     pub fn from_env() -> Option<SharedLevel> {
         let file = mareedb_ipc::posted::inherited(LEVEL_FD)?.into();
         Some(SharedLevel { file })
     }
 
-    /// Replaces the text. One that is too long, or has a zero byte, would be read as another and is an error; no valid
-    /// configuration has such a one.
+    /// Replaces the level. Fails if `text` is too long or contains a NUL byte, because it would be read back truncated.
+    /// A valid configuration never has such a level.
     pub fn set(&self, text: &str) -> io::Result<()> {
         if text.len() > LEVEL_BYTES_MAX || text.contains('\0') {
-            let why = format!("log.level has {} bytes: at most {LEVEL_BYTES_MAX}, without zeros", text.len());
+            let why = format!("log.level ({} bytes) must be at most {LEVEL_BYTES_MAX} bytes long and contain no NUL bytes", text.len());
             return Err(io::Error::new(io::ErrorKind::InvalidInput, why));
         }
         let mut bytes = [0u8; LEVEL_BYTES_MAX];
@@ -47,7 +47,7 @@ impl SharedLevel {
         self.file.write_all_at(&bytes, 0)
     }
 
-    /// The current level or filter.
+    /// Returns the current level or filter.
     pub fn get(&self) -> io::Result<String> {
         let mut bytes = [0u8; LEVEL_BYTES_MAX];
         self.file.read_exact_at(&mut bytes, 0)?;
@@ -55,7 +55,7 @@ impl SharedLevel {
         String::from_utf8(bytes[..length].to_vec()).map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))
     }
 
-    /// The descriptor that daemons inherit.
+    /// Returns the descriptor that daemons inherit.
     pub fn fd(&self) -> RawFd {
         self.file.as_raw_fd()
     }

@@ -1,13 +1,13 @@
-//! The supervisor: spawns, watches and restarts the daemons of a node.
+//! The supervisor spawns, monitors and restarts the daemons of a node.
 //!
-//! **Purpose.** It owns what must outlive a daemon (listening sockets, rings, boards, the lock of the data directory) and keeps
-//! three daemons running: when one dies, the node lives on.
+//! **Purpose.** The supervisor owns the resources that must outlive a daemon: listening sockets, rings, status pages
+//! and the data directory lock. It keeps the three daemons running, so the node survives a crash of any of them.
 //!
-//! **Invariants.** SUP-1 (no connection is refused while it lives: [`sockets`]), SUP-2 (no daemon outlives it: [`spawn`]). All its work
-//! is done by one thread, which never waits for a child; beside it there are only the allocator's, and at a start those that look up
-//! host names. The restart policy is a pure function ([`plan`]).
+//! **Invariants.** No connection is refused while the supervisor runs (SUP-1, see [`sockets`]), and no daemon outlives
+//! it (SUP-2, see [`spawn`]). All supervision happens on one thread, which never blocks on a child. This crate starts
+//! other threads only for DNS lookups at startup. The restart policy is a pure function (see [`plan`]).
 //!
-//! **Non-goals.** No network protocol, no data files, no database logic, no async runtime.
+//! **Non-goals.** The supervisor has no network protocol, data files, database logic or async runtime.
 
 pub mod address;
 pub mod level;
@@ -41,24 +41,24 @@ use std::io::Write;
 use std::path::Path;
 use std::time::Duration;
 
-/// Reads the configuration again and returns its log level, or why nothing is changed.
+/// A callback that re-reads the configuration. It returns the new log level, or the reason why the reload was rejected.
 pub type Reload = Box<dyn FnMut() -> Result<String, String>>;
 
 /// Options that are not in the configuration file.
 pub struct Options {
-    /// Version that the node's status shows.
+    /// The version shown in the node's status.
     pub version: String,
     /// The restart policy; its `stop_limit_ms` is taken from the configuration.
     pub policy: plan::RestartPolicy,
-    /// Time between two reads of the status boards.
+    /// Interval at which the status pages are polled.
     pub tick_ms: u64,
-    /// How long a daemon may be without a heartbeat before it serves, since recovery reads the log.
+    /// Heartbeat timeout for a daemon that is not serving yet. It must allow for reading the log during recovery.
     pub start_limit_ms: u64,
-    /// How long a start waits for the lock, and for each port.
+    /// Maximum time that startup waits for the lock and for each port.
     pub wait_limit_ms: u64,
-    /// Called at SIGHUP; `None`: a reload is refused.
+    /// The callback for SIGHUP. If `None`, reloads are rejected.
     pub reload: Option<Reload>,
-    /// Further descriptors that gatewayd inherits, each with the variable that names it.
+    /// Additional descriptors that gatewayd inherits, each with the environment variable that holds its number.
     pub for_gateway: Vec<(&'static str, std::os::fd::OwnedFd)>,
 }
 
@@ -76,14 +76,14 @@ impl Default for Options {
     }
 }
 
-/// Runs the node until it is stopped or gives up. Called from the main thread of a process that does nothing else.
+/// Runs the node until it is stopped or fails. Call this on the main thread of a dedicated process.
 ///
 /// # Panics
-/// When it is not called from the main thread (SUP-2).
+/// Panics if called on any other thread (SUP-2).
 pub fn run(config: Config, options: Options) -> ExitCode {
     match start(&config, options) {
         Ok(mut node) => node.run().unwrap_or_else(|error| {
-            tracing::error!("the supervisor cannot go on: {error}");
+            tracing::error!("the supervisor cannot continue: {error}");
             ExitCode::Internal
         }),
         Err(StartError::Stopped) => {
@@ -106,16 +106,16 @@ fn start(config: &Config, mut options: Options) -> Result<Node, StartError> {
         code: ExitCode::Internal,
         what: what.to_owned(),
         why: error.to_string(),
-        remedy: "free memory and descriptors; if there are enough, report this".to_owned(),
+        remedy: "free up memory and file descriptors; if neither is exhausted, report a bug".to_owned(),
     };
-    let signals = signals::Signals::take().map_err(|error| internal("cannot take over signals", &error))?;
+    let signals = signals::Signals::take().map_err(|error| internal("cannot set up signal handling", &error))?;
     let mut notifier = notify::Notifier::from_env();
-    notifier.status("starting: checks, lock, ports");
+    notifier.status("starting: checking the system, locking the data directory, binding ports");
     let mut topology = topology_of(config);
     let log_io = os_checks::choose_log_io(config, topology.shards)?;
     if let Some(why) = &log_io.io_uring_unusable {
         tracing::warn!(
-            "the log is written by threads and not over io_uring (docs/containers.md has what that costs): {why}"
+            "io_uring is unavailable, so the log is written by threads (see docs/containers.md for the performance impact): {why}"
         );
     }
     if let Some(warning) = os_checks::raise_descriptor_limit(config.limits.connections_max) {
@@ -124,7 +124,7 @@ fn start(config: &Config, mut options: Options) -> Result<Node, StartError> {
     let wait = Duration::from_millis(options.wait_limit_ms);
     let executable = spawn::Executable::own().map_err(|error| StartFailure {
         code: ExitCode::OsUnfit,
-        what: "cannot open /proc/self/exe, which daemons are started from".to_owned(),
+        what: "cannot open /proc/self/exe, which is needed to start the daemons".to_owned(),
         why: error.to_string(),
         remedy: "mount /proc".to_owned(),
     })?;
@@ -140,7 +140,7 @@ fn start(config: &Config, mut options: Options) -> Result<Node, StartError> {
     )?;
     let [rest, grpc] = sockets.addresses;
     let start = RandomId::draw();
-    // Daemons inherit a complete configuration: none of them has to find out the node's address, or how to write the log.
+    // Daemons inherit a fully resolved configuration, so they need not determine the address or the I/O backend.
     let mut inherited = config.clone();
     let address = address::find(config, wait, &signals)?;
     address::remember(config, &address);
@@ -150,11 +150,11 @@ fn start(config: &Config, mut options: Options) -> Result<Node, StartError> {
         topology.sizes.may_keep = false;
         let mib = limit >> 20;
         tracing::info!(
-            "the node may have {mib} MiB of memory: caches that were not set are smaller than usual (docs/containers.md)"
+            "the node is limited to {mib} MiB of memory, so the default cache sizes were reduced (see docs/containers.md)"
         );
     }
     let json =
-        serde_json::to_string(&inherited).map_err(|error| internal("cannot hand the configuration down", &error))?;
+        serde_json::to_string(&inherited).map_err(|error| internal("cannot serialize the configuration for the daemons", &error))?;
     let memory = NodeMemory::create(topology, &json, start)
         .map_err(|error| internal("cannot create the shared memory of the node", &error))?;
     let level =
@@ -162,13 +162,12 @@ fn start(config: &Config, mut options: Options) -> Result<Node, StartError> {
     tracing::info!(
         %start,
         data_dir = %config.server.data_dir,
-        "REST on {rest}, gRPC and peers on {grpc}; others reach this node at {address}"
+        "REST on {rest}, gRPC and peers on {grpc}; advertising {address}"
     );
     if config.cluster.auto_discover {
         tracing::warn!(
             cluster = config.cluster.name,
-            "cluster.auto_discover is on: whoever is on this network segment can take part when the cluster forms. Leave it off on untrusted networks; for \
-             production list the nodes in cluster.peers"
+            "cluster.auto_discover is on: any host on this network segment can join while the cluster forms. Disable it on untrusted networks; in production, list the nodes in cluster.peers"
         );
     }
     let sandbox = sandbox::status(config);
@@ -178,11 +177,11 @@ fn start(config: &Config, mut options: Options) -> Result<Node, StartError> {
     options.policy.stop_limit_ms = config.server.stop_limit_ms;
     options.policy.drain_ms = config.server.drain_ms;
     let admin_socket = admin_socket::AdminSocket::bind(data_dir).inspect_err(|error| {
-        tracing::warn!("there is no {ADMIN_SOCKET} in the data directory, which the first admin needs: {error}");
+        tracing::warn!("cannot create {ADMIN_SOCKET} in the data directory; it is needed to create the first admin user: {error}");
     });
     match users_marker::open(data_dir) {
         Ok(marker) => options.for_gateway.push((mareedb_ipc::posted::USERS_MARKER_FD, marker)),
-        Err(error) => tracing::warn!("the file has-users in the data directory cannot be opened: {error}"),
+        Err(error) => tracing::warn!("cannot open the file has-users in the data directory: {error}"),
     }
     let resources = Resources {
         admin_socket: admin_socket.ok(),
@@ -201,26 +200,26 @@ fn start(config: &Config, mut options: Options) -> Result<Node, StartError> {
         sandbox,
     };
     Node::new(resources, config.server.hang_limit_ms, options)
-        .map_err(|error| internal("cannot watch the daemons", &error).into())
+        .map_err(|error| internal("cannot monitor the daemons", &error).into())
 }
 
 const _: () = assert!(
     *RING_BYTES.start() <= bounds::RING_BYTES_MIN && bounds::RING_BYTES_MAX <= *RING_BYTES.end(),
-    "every ring that a configuration may ask for can be made"
+    "every configurable ring size must be supported"
 );
 
-/// Shards, readers and ring sizes of the node.
+/// Returns the node's shard count, reader count and ring sizes.
 fn topology_of(config: &Config) -> Topology {
     let count = |n: u32| u16::try_from(n.max(1)).unwrap_or(u16::MAX);
     Topology {
-        // 0 means one: see ADR 12.
+        // A setting of 0 means one shard (see ADR 12).
         shards: count(config.storage.shards),
         readers: count(config.storage.readers),
         sizes: RingSizes {
             log: config.ipc.log_ring_bytes,
             client: config.ipc.client_ring_bytes,
             peer: config.ipc.peer_ring_bytes,
-            // The bulk lane carries appends, too, for which the peer lane's size is meant.
+            // The bulk channel also carries appends, so it must be at least as large as the peer channel.
             bulk: config.ipc.bulk_ring_bytes.max(config.ipc.peer_ring_bytes),
             read: config.ipc.read_ring_bytes,
             may_keep: true,

@@ -1,8 +1,9 @@
-//! The data directory and its lock: one node owns a directory at a time.
+//! Creates and locks the data directory, so that only one node uses it at a time.
 //!
-//! The lock is a flock on `<data_dir>/LOCK`. storaged inherits the same open file description, so the lock lives until the last
-//! process that could write to the directory is gone, even when the supervisor died first, or left one behind that hangs in the
-//! kernel. Hence nothing here ever unlocks: an explicit LOCK_UN by one holder takes the lock from all of them.
+//! The lock is a `flock` on `<data_dir>/LOCK`. storaged inherits the same open file description, so the lock is held
+//! until the last process that could write to the directory has exited. This holds even if the supervisor dies first or
+//! abandons a process that is stuck in the kernel. The code never unlocks explicitly, because `LOCK_UN` by one holder
+//! would release the lock for all of them.
 
 use crate::retry::{Attempt, retry};
 use crate::signals::Signals;
@@ -20,14 +21,15 @@ use std::time::Duration;
 /// Name of the lock file in the data directory.
 pub const LOCK_FILE: &str = "LOCK";
 
-/// The lock of the data directory, held as long as a process has its descriptor.
+/// The data directory lock, which is held as long as any process has its descriptor open.
 #[derive(Debug)]
 pub struct DirLock {
     file: File,
 }
 
 impl DirLock {
-    /// Creates the directory if it is missing and takes its lock, waiting up to `limit` for a previous node to release it.
+    /// Creates the directory if necessary and acquires its lock, waiting up to `timeout` for a previous node to release
+    /// it.
     pub fn take(dir: &Path, limit: Duration, signals: &Signals) -> Result<DirLock, StartError> {
         create_dir(dir)?;
         let path = dir.join(LOCK_FILE);
@@ -37,13 +39,12 @@ impl DirLock {
             Err(TryLockError::WouldBlock) => Attempt::Retry(already_locked(&path, limit, &mut file)),
             Err(TryLockError::Error(error)) => Attempt::Failed(file_failure(&path, "lock", &error)),
         })?;
-        // The holder's pid goes into the file, for the error message of the next node that wants the lock. Failing to write it
-        // does not matter.
+        // Record the pid for the error message of any node that finds the directory locked. A failure here is harmless.
         let _ = file.set_len(0).and_then(|()| file.rewind()).and_then(|()| writeln!(file, "{}", std::process::id()));
         Ok(DirLock { file })
     }
 
-    /// The descriptor that storaged inherits.
+    /// Returns the descriptor that storaged inherits.
     pub fn fd(&self) -> RawFd {
         self.file.as_raw_fd()
     }
@@ -55,7 +56,7 @@ fn create_dir(dir: &Path) -> Result<(), StartFailure> {
         .mode(0o700)
         .create(dir)
         .map_err(|error| {
-            // An existing file gives AlreadyExists.
+            // `AlreadyExists` means that a file occupies the path.
             let why = if error.kind() == ErrorKind::AlreadyExists {
                 "it exists and is not a directory".to_owned()
             } else {
@@ -66,7 +67,7 @@ fn create_dir(dir: &Path) -> Result<(), StartFailure> {
                 what: format!("cannot create the data directory {}", dir.display()),
                 why,
                 remedy: format!(
-                    "create it and give it to the user that runs the node (mkdir -p {0} && chown <user> {0}), or set server.data_dir",
+                    "create it and make the node's user its owner (mkdir -p {0} && chown <user> {0}), or change server.data_dir",
                     dir.display()
                 ),
             }
@@ -91,13 +92,13 @@ fn file_failure(path: &Path, verb: &str, error: &io::Error) -> StartFailure {
         what: format!("cannot {verb} {}", path.display()),
         why: error_text(error),
         remedy: format!(
-            "the user that runs the node must be able to write in server.data_dir, on a local file system that is not mounted read-only: {}",
+            "make sure that server.data_dir is on a local file system that is not mounted read-only, and that the node's user can write to it: {}",
             chown_command(path.parent().unwrap_or(path))
         ),
     }
 }
 
-/// The command that gives a directory to the user that runs the node.
+/// Returns the command that makes the node's user the owner of `dir`.
 fn chown_command(dir: &Path) -> String {
     let id = geteuid();
     let user = User::from_uid(id).ok().flatten();
@@ -105,20 +106,22 @@ fn chown_command(dir: &Path) -> String {
     format!("chown -R {user}: {}", dir.display())
 }
 
-/// Directories that the node creates in its data directory, where other files may lie too, such as the `lost+found` of a file
-/// system.
+/// The subdirectories that the node creates. The data directory may also contain unrelated entries such as
+/// `lost+found`.
 pub(crate) const NODE_DIRS: [&str; 2] = ["log", "state"];
 
-/// Checks that the node may read and write all files in its data directory. Files that a start by another user has left, root
-/// mostly, would be met one by one, by daemons that start again and again.
+/// Checks that the node can read and write all of its files in the data directory.
+///
+/// Without this check, files left by a run as another user (usually root) would crash the daemons repeatedly, one file
+/// at a time.
 ///
 /// # Errors
-/// The first file that it may not read or write, with the remedy.
+/// Returns an error that names the first inaccessible file and the remedy.
 pub fn check_access(dir: &Path) -> Result<(), StartFailure> {
     let mut dirs = vec![dir.to_owned()];
     while let Some(next) = dirs.pop() {
         let top = next == dir;
-        // Files that are gone meanwhile do not matter; other errors are met by whoever needs the file.
+        // Ignore errors here. Deleted files do not matter, and other errors surface when the file is used.
         for entry in fs::read_dir(&next).into_iter().flatten().flatten() {
             if top && !NODE_DIRS.iter().any(|name| entry.file_name() == *name) {
                 continue;
@@ -135,7 +138,7 @@ pub fn check_access(dir: &Path) -> Result<(), StartFailure> {
                 return Err(StartFailure {
                     code: ExitCode::NoPermission,
                     what: format!("cannot read and write {}", path.display()),
-                    why: format!("it belongs to {owner}, who has started the node once, as it seems"),
+                    why: format!("it belongs to {owner}, probably because the node was once started as that user"),
                     remedy: chown_command(dir),
                 });
             }
@@ -159,11 +162,11 @@ fn already_locked(path: &Path, limit: Duration, file: &mut File) -> StartFailure
         code: ExitCode::Locked,
         what: format!("cannot lock {}", path.display()),
         why: format!(
-            "another node uses this data directory{by}, and it was still locked after {} ms",
+            "another node is using this data directory{by}, and it was still locked after {} ms",
             limit.as_millis()
         ),
         remedy: format!(
-            "stop the other node (systemctl stop mareedb), or give this one another server.data_dir; `fuser {}` shows who holds it",
+            "stop the other node (systemctl stop mareedb), or use a different server.data_dir; `fuser {}` shows which process holds the lock",
             path.display()
         ),
     }
@@ -178,11 +181,11 @@ mod tests {
     use super::*;
     use std::process::{Command, Stdio};
 
-    /// A process that another test starts holds all descriptors of this one until it executes.
+    /// Time to wait for a released lock. A child forked by another test holds all our descriptors until it calls exec.
     const FREED: Duration = Duration::from_secs(20);
 
     fn signals() -> Signals {
-        Signals::take().expect("signals")
+        Signals::take().expect("failed to set up signals")
     }
 
     #[test]
@@ -192,7 +195,7 @@ mod tests {
         let first = DirLock::take(&data, Duration::ZERO, &signals()).unwrap();
         assert!(first.fd() > 2);
         let Err(StartError::Failed(failure)) = DirLock::take(&data, Duration::from_millis(50), &signals()) else {
-            panic!("locked twice")
+            panic!("the lock was acquired twice")
         };
         assert_eq!(failure.code, ExitCode::Locked);
         let text = failure.to_string();
@@ -200,23 +203,23 @@ mod tests {
         assert!(text.contains(&format!("pid {}", std::process::id())), "{text}");
         assert!(text.contains("server.data_dir"), "{text}");
         drop(first);
-        DirLock::take(&data, FREED, &signals()).expect("free again");
+        DirLock::take(&data, FREED, &signals()).expect("the lock should be released");
     }
 
     #[test]
     fn a_process_that_inherited_the_lock_keeps_it() {
         let dir = tempfile::tempdir().unwrap();
         let lock = DirLock::take(dir.path(), FREED, &signals()).unwrap();
-        // As storaged does: the same open file description, in a process that outlives its supervisor.
+        // Like storaged, the child shares the open file description and outlives the original holder.
         let mut inheritor =
             Command::new("sleep").arg("600").stdin(Stdio::from(lock.file.try_clone().unwrap())).spawn().unwrap();
         drop(lock);
         let taken = DirLock::take(dir.path(), Duration::from_millis(50), &signals());
         inheritor.kill().unwrap();
         inheritor.wait().unwrap();
-        let Err(StartError::Failed(failure)) = taken else { panic!("taken from a living process") };
+        let Err(StartError::Failed(failure)) = taken else { panic!("acquired a lock that a running process holds") };
         assert_eq!(failure.code, ExitCode::Locked);
-        DirLock::take(dir.path(), FREED, &signals()).expect("free with its end");
+        DirLock::take(dir.path(), FREED, &signals()).expect("the lock should be released when the child exits");
     }
 
     #[test]
@@ -235,7 +238,7 @@ mod tests {
         let file = dir.path().join("data");
         std::fs::write(&file, b"x").unwrap();
         let Err(StartError::Failed(failure)) = DirLock::take(&file, Duration::ZERO, &signals()) else {
-            panic!("a file is no directory")
+            panic!("a file was accepted as the data directory")
         };
         assert_eq!(failure.code, ExitCode::CannotCreate);
         assert!(failure.to_string().contains("not a directory"), "{failure}");

@@ -1,16 +1,17 @@
-//! Memory limits of the node (cgroups, ulimit), and cache sizes that fit into them.
+//! Detects the node's memory limit (cgroups, ulimit) and scales the caches to fit.
 
 use mareedb_config::{Config, Storage};
 use nix::sys::resource::{Resource, getrlimit};
 use std::fs::read_to_string;
 use std::path::Path;
 
-/// From this limit on the default caches fit, beside requests of the usual sizes.
+/// The lowest memory limit that fits the default caches and requests of typical size.
 const ENOUGH_BYTES: u64 = 512 << 20;
-/// The smallest cache.
+/// Minimum size of a cache.
 const CACHE_BYTES_MIN: u64 = 1 << 20;
 
-/// Shrinks caches in proportion to `limit`; those that somebody has set stay. Returns the limit if it matters.
+/// Shrinks the caches in proportion to `limit`, except those with a non-default size. Returns the limit if it is too
+/// low for the defaults.
 pub fn shrink_caches(storage: &mut Storage, limit: u64) -> Option<u64> {
     if limit >= ENOUGH_BYTES {
         return None;
@@ -28,16 +29,16 @@ pub fn shrink_caches(storage: &mut Storage, limit: u64) -> Option<u64> {
     Some(limit)
 }
 
-/// The smallest limit that applies: of control groups (containers, `MemoryMax`), or of each process (`ulimit -d`). `u64::MAX`:
-/// none.
+/// Returns the lower of the cgroup limit (containers, `MemoryMax`) and the per-process limit (`ulimit -d`), or
+/// `u64::MAX` if memory is unlimited.
 pub fn limit() -> u64 {
     let process = getrlimit(Resource::RLIMIT_DATA).map_or(u64::MAX, |(soft, _)| soft);
     let groups = read_to_string("/proc/self/cgroup").unwrap_or_default();
     process.min(cgroup_limit(&groups, Path::new("/sys/fs/cgroup")))
 }
 
-/// Reads both versions of control groups. A container may see its own group as the root, under a path that only the machine has:
-/// so each directory on the way that exists counts.
+/// Returns the lowest memory limit under cgroup v1 or v2. Every existing ancestor is checked, because a container may
+/// see its own cgroup as the root while the reported path exists only on the host.
 fn cgroup_limit(groups: &str, mount: &Path) -> u64 {
     let own = groups.lines().filter_map(|line| {
         let (_, rest) = line.split_once(':')?;
@@ -49,7 +50,7 @@ fn cgroup_limit(groups: &str, mount: &Path) -> u64 {
         };
         let path = path.trim_start_matches('/');
         let limits = Path::new(path).ancestors().filter_map(move |above| {
-            // "max" is no number: no limit.
+            // The value "max" means unlimited and is skipped because it does not parse.
             let text = read_to_string(root.join(above).join(file)).ok()?;
             text.trim().parse::<u64>().ok()
         });

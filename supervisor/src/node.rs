@@ -1,7 +1,8 @@
-//! The node while it runs: the supervisor's main loop, one epoll that never waits for a child.
+//! The supervisor's main loop, a single epoll loop that never blocks on a child.
 //!
-//! It watches signals, a timer, and the pidfd of each daemon, turns what it sees into [`Event`]s, and performs the [`Action`]s
-//! that the policy returns. Everything that must outlive a daemon is held here: rings, boards, sockets, the lock.
+//! The loop monitors signals, a timer and each daemon's pidfd, converts them into [`Event`]s, and performs the
+//! [`Action`]s that the restart policy returns. It owns everything that must outlive a daemon: rings, status pages,
+//! sockets and the lock.
 
 use crate::admin_socket::AdminSocket;
 use crate::exits::{classify, describe_kill, final_code};
@@ -33,14 +34,14 @@ use std::time::{Duration, Instant};
 
 const TOKEN_SIGNALS: u64 = 100;
 const TOKEN_TICK: u64 = 101;
-/// Statuses are written at every change, and every so many ticks for ages and sizes.
+/// Number of ticks between status updates that refresh ages and sizes. Statuses are also published on every change.
 const TICKS_PER_STATUS: u64 = 5;
-/// Memory and processor time of the daemons are read every so many ticks.
+/// Number of ticks between samples of the daemons' memory and CPU usage.
 const TICKS_PER_MEASURE: u64 = 20;
 
-/// What the supervisor owns for the whole life of the node.
+/// Resources that the supervisor owns for the lifetime of the node.
 pub(crate) struct Resources {
-    /// Before the lock, so that it is removed while that is held.
+    /// Declared before `lock`, so that the socket file is removed while the lock is still held.
     pub admin_socket: Option<AdminSocket>,
     pub for_gateway: Vec<(&'static str, OwnedFd)>,
     pub is_encrypted: bool,
@@ -52,9 +53,9 @@ pub(crate) struct Resources {
     pub level: SharedLevel,
     pub executable: Executable,
     pub start: RandomId,
-    /// Why the log is not written over io_uring, if that was left to the node.
+    /// The reason why io_uring is not used, if the node fell back to threads automatically.
     pub without_io_uring: Option<String>,
-    /// `None`: they are switched off.
+    /// The sandbox settings, or `None` if sandboxing is disabled.
     pub sandboxes: Option<Sandboxes>,
     pub sandbox: SandboxStatus,
 }
@@ -64,7 +65,7 @@ pub(crate) struct Node {
     board: BoardWriter,
     slots: [Slot; 3],
     state: State,
-    /// Pairs of daemons whose links are replaced before one of them starts.
+    /// Pairs of daemons whose links must be replaced before either of them starts.
     links_to_renew: Vec<(Role, Role)>,
     limits: Limits,
     reload: Option<Reload>,
@@ -124,8 +125,8 @@ impl Node {
         })
     }
 
-    /// Runs until the node ends. An error is one of the supervisor's own system calls, after which it can only exit; its daemons
-    /// are killed with it.
+    /// Runs until the node shuts down. An error means that one of the supervisor's own system calls failed. The
+    /// supervisor must then exit, which also kills its daemons.
     pub fn run(&mut self) -> io::Result<ExitCode> {
         self.handle(Event::Tick);
         self.publish();
@@ -147,7 +148,7 @@ impl Node {
                     index => self.reap(usize::try_from(index).map_err(io::Error::other)?)?,
                 }
             }
-            // After the exits, so that a daemon that has exited is not taken for hung.
+            // Handle the tick after the exits, so that a daemon that has exited is not mistaken for a hung one.
             if ticked {
                 self.tick();
             }
@@ -164,7 +165,7 @@ impl Node {
     fn timeout(&self) -> EpollTimeout {
         match self.state.wake_at() {
             None => EpollTimeout::NONE,
-            // One more, since a time that is rounded down to milliseconds may be a fraction early.
+            // Add one millisecond, because rounding down could wake the loop slightly early.
             Some(at) => {
                 let ms = at.saturating_sub(self.now()).saturating_add(1).min(1000);
                 EpollTimeout::try_from(Duration::from_millis(ms)).unwrap_or(EpollTimeout::ZERO)
@@ -172,7 +173,7 @@ impl Node {
         }
     }
 
-    /// Performs the policy's actions after an event, and handles the events that follow from them.
+    /// Passes an event to the policy, performs the resulting actions, and handles any events that they cause.
     fn handle(&mut self, event: Event) {
         let mut events = VecDeque::from([event]);
         while let Some(event) = events.pop_front() {
@@ -202,9 +203,10 @@ impl Node {
                 }
             }
             Action::HandOver(role) => {
-                // Only a daemon that serves is asked: by then it handles this signal. It answers with Ready = 0.
+                // The policy signals only a serving daemon, which already handles SIGUSR1. The daemon acknowledges by
+                // clearing `Ready`.
                 if let Some(process) = &self.slots[index_of(role)].process {
-                    tracing::info!(child = %role, "stopping: {role} hands over what it leads");
+                    tracing::info!(child = %role, "stopping: waiting for {role} to hand over its work");
                     process.signal(Signal::SIGUSR1);
                 }
             }
@@ -215,13 +217,13 @@ impl Node {
                 }
             }
             Action::RenewLinks(a, b) => {
-                tracing::warn!("new links between {a} and {b}");
+                tracing::warn!("replacing the shared-memory links between {a} and {b}");
                 self.links_to_renew.push((a, b));
             }
             Action::Escalate(role) => {
                 tracing::error!(
                     child = %role,
-                    "{role} died too often: all daemons are restarted together, over new links"
+                    "{role} crashed too often: restarting all daemons with new shared-memory links"
                 );
             }
             Action::Finish(code) => {
@@ -231,7 +233,7 @@ impl Node {
                 if code == ExitCode::Done {
                     tracing::info!("stopped");
                 } else {
-                    tracing::error!(code = number, "the node gives up: {meaning}");
+                    tracing::error!(code = number, "the node is exiting after a failure: {meaning}");
                 }
                 self.finished = Some(code);
             }
@@ -240,7 +242,8 @@ impl Node {
         None
     }
 
-    /// Starts a daemon. Descriptors, memory or processes may be short for a while: then the policy tries again.
+    /// Starts a daemon. If descriptors, memory or processes are temporarily exhausted, returns an event that makes the
+    /// policy retry.
     fn spawn(&mut self, role: Role) -> Option<Event> {
         let started = self.renew_links(role).and_then(|()| self.start(role));
         let slot = &mut self.slots[index_of(role)];
@@ -254,15 +257,14 @@ impl Node {
         if slot.start_error.as_ref() != Some(&why) {
             tracing::error!(
                 child = %role,
-                "cannot start {role}: {why}. It is tried again until it works, and the other daemons run on. What to do: free \
-                 descriptors, memory or processes, or raise the limits of the service"
+                "cannot start {role}: {why}. The supervisor keeps retrying, and the other daemons keep running. What to do: free up file descriptors, memory or processes, or raise the service's limits"
             );
             slot.start_error = Some(why);
         }
         Some(Event::SpawnFailed(role))
     }
 
-    /// Replaces the links of a daemon that are due for it. The other end of each is down as well.
+    /// Replaces those links of `role` that are scheduled for renewal. Both ends of each link are down at this point.
     fn renew_links(&mut self, role: Role) -> io::Result<()> {
         let concerns = |(a, b): &(Role, Role)| [*a, *b].contains(&role);
         while let Some(at) = self.links_to_renew.iter().position(concerns) {
@@ -310,10 +312,11 @@ impl Node {
             return Ok(());
         };
         let (role, pid) = (slot.role, process.pid());
-        // Every daemon beats as soon as it has attached, so the board of one without a heartbeat is that of its previous run.
+        // Every daemon sends a heartbeat as soon as it attaches. Without one, the status page still describes the
+        // previous run.
         let attached = slot.heartbeats.has_beaten(slot.board.beats());
         let (cause, exit) = classify(role, ended, slot.killed, attached, &slot.board);
-        // SIGTERM may come before a daemon handles it.
+        // SIGTERM may arrive before the daemon is ready to handle it.
         let stopped = [ExitStatus::Code(0), ExitStatus::Signal(Signal::SIGTERM as i32)];
         let expected = self.state.is_shutting_down() && stopped.contains(&ended);
         if expected {
@@ -322,21 +325,21 @@ impl Node {
             tracing::error!(child = %role, child_pid = pid, "{role} ended: {}", exit.reason);
         }
         slot.ended(exit);
-        // RING-8: nothing of it runs any more, so a successor may attach to its rings.
+        // RING-8: The process has been reaped, so a successor may attach to its rings.
         self.handle(Event::Exited(role, cause));
         self.publish();
         self.report_state();
         Ok(())
     }
 
-    /// Reaps orphans: as the first process of a container the node is the parent of all processes whose own parents are gone.
+    /// Reaps orphaned processes, which the supervisor adopts when it runs as PID 1 in a container.
     fn reap_orphans(&self) {
         let is_daemon = |pid: Pid| {
             let mut processes = self.slots.iter().filter_map(|slot| slot.process.as_ref());
             processes.any(|process| i32::try_from(process.pid()) == Ok(pid.as_raw()))
         };
         let flags = WaitPidFlag::WEXITED | WaitPidFlag::WNOHANG | WaitPidFlag::WNOWAIT;
-        // Daemons are reaped by `reap`; orphans behind one in the queue have their turn after that.
+        // Leave daemons to `reap`. Orphans that are queued behind a daemon are reaped on a later call.
         while let Ok(ended) = waitid(Id::All, flags)
             && let Some(pid) = ended.pid().filter(|pid| !is_daemon(*pid))
         {
@@ -373,20 +376,21 @@ impl Node {
                 tracing::info!("reloaded: log.level is {level:?}; other settings need a restart");
                 for slot in &mut self.slots {
                     match &slot.process {
-                        // Before its first heartbeat SIGHUP might still kill it.
+                        // SIGHUP could kill a daemon that has not yet sent its first heartbeat.
                         Some(process) if slot.heartbeats.is_alive() => process.signal(Signal::SIGHUP),
                         _ => slot.missed_reload = true,
                     }
                 }
             }
-            Err(why) => tracing::error!("reload refused, nothing changed: {why}"),
+            Err(why) => tracing::error!("reload rejected, nothing changed: {why}"),
         }
         self.resources.notifier.reloaded();
     }
 
-    /// Reads every board, and handles what has changed.
+    /// Polls every status page and handles any changes.
     fn tick(&mut self) {
-        // However many intervals have passed, this is one tick (see plan::Heartbeats). WouldBlock: it was read already.
+        // Count one tick regardless of how many intervals have passed (see `plan::Heartbeats`). `WouldBlock` means that
+        // the timer was already read.
         let mut count = [0u8; 8];
         let _ = nix::unistd::read(&self.tick, &mut count);
         self.ticks += 1;
@@ -437,7 +441,7 @@ impl Node {
         self.feed_watchdog();
     }
 
-    /// Writes the statuses of daemons and links to the supervisor's board.
+    /// Publishes the status of the daemons and links on the supervisor's status page.
     fn publish(&self) {
         let shutting_down = self.state.is_shutting_down();
         for slot in &self.slots {
@@ -447,7 +451,7 @@ impl Node {
         self.board.put(Cell::Links, &self.resources.memory.usage());
     }
 
-    /// Reports the state of the node to systemd and on the board.
+    /// Reports the state of the node to systemd and on the status page.
     fn report_state(&mut self) {
         let text = self.summary();
         self.resources.notifier.status(&text);
@@ -461,11 +465,12 @@ impl Node {
         } else if !self.serves && self.unready_reason().is_empty() {
             self.serves = true;
             let again = if std::mem::replace(&mut self.has_served, true) { " again" } else { "" };
-            tracing::info!("the node serves{again}");
+            tracing::info!("the node is serving{again}");
         }
     }
 
-    /// Why the node does not serve clients though its daemons run, as gatewayd reports it; empty: it does.
+    /// Returns gatewayd's reason why the node is not serving clients although its daemons are running. The string is
+    /// empty if the node is serving.
     fn unready_reason(&self) -> String {
         let gateway = &self.slots[index_of(Role::Gateway)].board;
         gateway.read(Cell::Unready).unwrap_or_default()
@@ -496,7 +501,7 @@ impl Node {
         let (down, starting) = (missing(false), missing(true));
         let start_error = self.slots.iter().find_map(|slot| slot.start_error.as_ref());
         let head = match (down.is_empty(), starting.is_empty()) {
-            // All daemons serve; gatewayd knows whether clients are served.
+            // All daemons are ready, but only gatewayd knows whether clients can be served.
             (true, true) => {
                 let unready = self.unready_reason();
                 if unready.is_empty() { "serving".to_owned() } else { format!("not ready: {unready}") }

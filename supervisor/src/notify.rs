@@ -1,7 +1,7 @@
-//! systemd's notification protocol: datagrams of `KEY=value` lines to the socket named by NOTIFY_SOCKET.
+//! Implements systemd's notification protocol, which sends datagrams of `KEY=value` lines to NOTIFY_SOCKET.
 //!
-//! Written by hand, since a library would be larger than the code. Without the variable everything here does nothing, so that the
-//! node runs in the foreground as well. A failed send is dropped: systemd's time limits answer it, not a retry that blocks.
+//! The protocol is too small to justify a dependency. If the variable is unset, notifications do nothing, so the node
+//! also runs without systemd. Failed sends are left to systemd's timeouts, because a retry could block.
 
 use nix::time::{ClockId, clock_gettime};
 use std::ffi::{OsStr, OsString};
@@ -49,18 +49,19 @@ impl Notifier {
         }
     }
 
-    /// How often to call [`Notifier::watchdog`]: a tenth of systemd's limit, so that a pause of the machine may take nearly all of it. `None`: never.
+    /// Returns how often to call [`Notifier::watchdog`], or `None` if the watchdog is disabled. The interval is a tenth
+    /// of systemd's timeout, so the node survives a machine pause of nearly the whole timeout.
     pub fn watchdog_interval(&self) -> Option<Duration> {
         self.socket.as_ref()?;
         self.watchdog.map(|limit| limit / 10)
     }
 
-    /// Tells systemd that the main loop runs.
+    /// Notifies systemd that the main loop is running.
     pub fn watchdog(&self) {
         self.send("WATCHDOG=1");
     }
 
-    /// Sets the line that `systemctl status` shows; sent only when it changed.
+    /// Sets the line that `systemctl status` shows. Sends it only if it has changed.
     pub fn status(&mut self, text: &str) {
         if self.status != text {
             text.clone_into(&mut self.status);
@@ -68,26 +69,26 @@ impl Notifier {
         }
     }
 
-    /// Reports that the node serves; sent once.
+    /// Reports that the node is ready. Only the first call has an effect.
     pub fn ready(&mut self) {
         if !std::mem::replace(&mut self.ready, true) {
             self.send("READY=1");
         }
     }
 
-    /// Whether [`Notifier::ready`] was called.
+    /// Returns whether [`Notifier::ready`] has been called.
     pub fn is_ready(&self) -> bool {
         self.ready
     }
 
-    /// Reports that a reload begins.
+    /// Reports that a reload has started.
     pub fn reloading(&self) {
         let now_usec =
             clock_gettime(ClockId::CLOCK_MONOTONIC).map(|now| Duration::from(now).as_micros()).unwrap_or_default();
         self.send(&format!("RELOADING=1\nMONOTONIC_USEC={now_usec}"));
     }
 
-    /// Reports that a reload is over. Sends READY only if the service was ready before.
+    /// Reports that a reload has finished. Sends READY only if the service was ready before.
     pub fn reloaded(&self) {
         if self.ready {
             self.send("READY=1");
@@ -120,7 +121,7 @@ mod tests {
 
     fn received(socket: &UnixDatagram) -> String {
         let mut buffer = [0u8; 512];
-        let n = socket.recv(&mut buffer).expect("a datagram");
+        let n = socket.recv(&mut buffer).expect("a datagram should arrive");
         String::from_utf8_lossy(&buffer[..n]).into_owned()
     }
 

@@ -1,7 +1,7 @@
-//! Checks what the operating system provides at a start: io_uring, locked memory, file descriptors. How the log is written
-//! follows from it.
+//! Checks io_uring, locked memory and file descriptor limits at startup, and selects the I/O backend for the log.
 //!
-//! Without these checks storaged would fail deep inside a library, over and over. Here the reason is found once and explained.
+//! Without these checks, storaged would repeatedly fail deep inside a library. The checks identify and explain the
+//! cause once.
 
 use crate::start_error::StartFailure;
 use mareedb_config::{Config, StorageIo};
@@ -18,19 +18,19 @@ use std::path::Path;
 /// Locked memory that the executor of one shard needs.
 const MEMLOCK_BYTES_PER_SHARD: u64 = 1 << 20;
 
-/// How the log is written on this machine, after the checks.
+/// The I/O backend selected for the log on this machine.
 #[derive(Debug, PartialEq, Eq)]
 pub struct LogIo {
-    /// [`StorageIo::Auto`]: over io_uring, which works here.
+    /// The selected backend. [`StorageIo::Auto`] means that io_uring passed the checks.
     pub io: StorageIo,
-    /// Why io_uring is not used though the configuration allows it; `None`: it is, or was not asked for.
+    /// The reason for falling back to threads, or `None` if io_uring is used or was not requested.
     pub io_uring_unusable: Option<String>,
 }
 
-/// Raises soft limits as far as needed, and decides how the log is written.
+/// Raises soft limits as needed and selects the I/O backend for the log.
 ///
 /// # Errors
-/// io_uring is required and cannot be used, or resources are short at this moment.
+/// Returns an error if io_uring is required but unavailable, or if resources are temporarily exhausted.
 pub fn choose_log_io(config: &Config, shards: u16) -> Result<LogIo, StartFailure> {
     let wanted = config.storage.io;
     if wanted == StorageIo::Threads {
@@ -43,8 +43,8 @@ pub fn choose_log_io(config: &Config, shards: u16) -> Result<LogIo, StartFailure
     fall_back(wanted, usable)
 }
 
-/// Falls back to threads where io_uring cannot be used, if the configuration allows it. A shortage that may pass is an error
-/// instead: it may be gone at the next start.
+/// Falls back to threads if io_uring is unusable and the configuration allows it. A temporary resource shortage is an
+/// error instead, because the next start may succeed.
 fn fall_back(wanted: StorageIo, usable: Result<(), Unusable>) -> Result<LogIo, StartFailure> {
     match usable {
         Ok(()) => Ok(LogIo { io: wanted, io_uring_unusable: None }),
@@ -59,11 +59,11 @@ fn fall_back(wanted: StorageIo, usable: Result<(), Unusable>) -> Result<LogIo, S
     }
 }
 
-/// Why io_uring cannot be used.
+/// The reason why io_uring cannot be used.
 #[derive(Debug)]
 struct Unusable {
     failure: StartFailure,
-    /// The next start would fail in the same way, and nobody has begun to allow io_uring.
+    /// Whether the next start would fail in the same way. False if an operator has partially allowed io_uring.
     is_permanent: bool,
 }
 
@@ -74,7 +74,7 @@ impl From<StartFailure> for Unusable {
     }
 }
 
-/// Raises the soft limit to `needed`, or to the hard limit; returns what it is now.
+/// Raises the soft limit to `needed`, capped at the hard limit. Returns the resulting soft limit.
 fn raise_limit(resource: Resource, needed: u64) -> u64 {
     let Ok((soft, hard)) = getrlimit(resource) else {
         return 0;
@@ -103,56 +103,54 @@ fn memlock_failure(shards: u16, needed: u64, have: u64) -> StartFailure {
         code: ExitCode::OsUnfit,
         what: WHAT.to_owned(),
         why: format!(
-            "{shards} shard(s) need {} KiB of locked memory for it, and this process may lock {} KiB (RLIMIT_MEMLOCK, hard limit)",
+            "io_uring needs {} KiB of locked memory for {shards} shard(s), but this process may lock only {} KiB (RLIMIT_MEMLOCK, hard limit)",
             needed >> 10,
             have >> 10
         ),
-        remedy: "set LimitMEMLOCK=64M in the unit (packaging/mareedb.service does), `ulimit -Hl` in a shell, or \
-                 --ulimit memlock=67108864 in Docker"
+        remedy: "set LimitMEMLOCK=64M in the systemd unit (as packaging/mareedb.service does), raise `ulimit -Hl` in a shell, or pass --ulimit memlock=67108864 to Docker"
             .to_owned(),
     }
 }
 
-/// Raises the limit of file descriptors. Returns a warning if it stays too low.
+/// Raises the file descriptor limit. Returns a warning if it remains too low.
 pub fn raise_descriptor_limit(connections_max: u64) -> Option<String> {
-    // For both ports, streams to peers, and files of the trees.
+    // Allow for connections on both ports, peer streams and the files of the LSM trees.
     let needed = connections_max.saturating_mul(2).saturating_add(1024);
-    // Each partition has files of its own: more is taken where it can be had.
+    // Each partition has its own files, so raise the limit further if possible.
     let have = raise_limit(Resource::RLIMIT_NOFILE, needed.max(1 << 20));
     (have < needed).then(|| {
         format!(
-            "this process may open {have} descriptors, limits.connections_max = {connections_max} on two ports may need {needed}: \
-             set LimitNOFILE={needed} in the unit"
+            "this process may open only {have} file descriptors, but limits.connections_max = {connections_max} on two ports may need {needed}: set LimitNOFILE={needed} in the systemd unit"
         )
     })
 }
 
-const WHAT: &str = "cannot write the log over io_uring";
+const WHAT: &str = "cannot use io_uring to write the log";
 
-/// Sets up a ring, calls all that io_uring is used with, and closes it.
+/// Creates a temporary io_uring instance and tries each of the io_uring system calls.
 fn check_io_uring() -> Result<(), Unusable> {
-    // struct io_uring_params is 120 bytes; all zero means: no flags.
+    // `struct io_uring_params` is 120 bytes long. Zeroing it sets no flags.
     let mut params = [0u64; 15];
-    // SAFETY: the kernel reads and writes 120 bytes at the pointer, which is the size of the array; it is valid for the call.
+    // SAFETY: The kernel reads and writes 120 bytes, which is the size of `params`, and `params` outlives the call.
     let fd = unsafe { libc::syscall(libc::SYS_io_uring_setup, 4u32, params.as_mut_ptr()) };
     let Some(fd) = i32::try_from(fd).ok().filter(|fd| *fd >= 0) else {
         return Err(io_uring_failure(Errno::last(), sysctl_disabled(), seccomp_mode()).into());
     };
-    // SAFETY: the kernel has just returned this descriptor and nobody else knows it.
+    // SAFETY: The kernel has just returned this descriptor, so it has no other owner.
     let ring = unsafe { OwnedFd::from_raw_fd(fd) };
     let none = std::ptr::null::<libc::c_void>();
-    // SAFETY: nothing is submitted, nothing awaited, and no mask of signals given.
+    // SAFETY: The call submits nothing, waits for nothing and passes no signal mask.
     let entered = unsafe { libc::syscall(libc::SYS_io_uring_enter, ring.as_raw_fd(), 0, 0, 0, none, 0) };
     check_call("io_uring_enter", entered)?;
     const UNREGISTER_BUFFERS: libc::c_uint = 1;
-    // SAFETY: the call has no argument. It fails, as there are no buffers; what matters is how.
+    // SAFETY: This operation takes no argument. It fails because no buffers are registered, and only the errno matters.
     let registered =
         unsafe { libc::syscall(libc::SYS_io_uring_register, ring.as_raw_fd(), UNREGISTER_BUFFERS, none, 0) };
     check_call("io_uring_register", registered)
 }
 
-/// An error if seccomp refuses this call although it allows io_uring_setup: somebody has opened io_uring for this node, but not
-/// all of it. Threads would hide that, and make a node slow that was meant to be fast.
+/// Returns an error if seccomp blocks `call` although it allows `io_uring_setup`. An operator then intended to allow
+/// io_uring, and falling back to threads would hide the mistake and leave the node slow.
 fn check_call(call: &str, returned: libc::c_long) -> Result<(), Unusable> {
     let errno = Errno::last();
     if returned >= 0 || ![Errno::EPERM, Errno::EACCES, Errno::ENOSYS].contains(&errno) {
@@ -161,13 +159,13 @@ fn check_call(call: &str, returned: libc::c_long) -> Result<(), Unusable> {
     let failure = StartFailure {
         code: ExitCode::OsUnfit,
         what: WHAT.to_owned(),
-        why: format!("a seccomp profile allows io_uring_setup and refuses {call} ({})", errno.desc()),
+        why: format!("a seccomp profile allows io_uring_setup but blocks {call} ({})", errno.desc()),
         remedy: "allow io_uring_setup, io_uring_enter and io_uring_register in the profile, or none of them".to_owned(),
     };
     Err(Unusable { failure, is_permanent: false })
 }
 
-/// Properties of a disk that the executor reads; it panics where one is missing.
+/// Disk properties that the executor reads from sysfs. It panics if any of them is missing.
 const DISK_PROPERTIES: [&str; 7] = [
     "rotational",
     "minimum_io_size",
@@ -178,8 +176,10 @@ const DISK_PROPERTIES: [&str; 7] = [
     "max_segment_size",
 ];
 
-/// Checks that the executor can read the properties of the data directory's disk. It takes minor number 0 for the whole disk of a
-/// partition; where devices of one kind are numbered through, as NVMe disks are, that may be a partition, which has none of them.
+/// Checks that the executor can read the properties of the data directory's disk.
+///
+/// The executor assumes that minor number 0 is the whole disk. For devices that are numbered consecutively, such as
+/// NVMe disks, it may be a partition, which has none of these properties.
 fn check_disk(data_dir: &Path) -> Result<(), Unusable> {
     let device = data_dir.ancestors().find_map(|dir| fs::metadata(dir).ok()).map_or(0, |dir| dir.dev());
     let whole = format!("/sys/dev/block/{}:0", libc::major(device));
@@ -188,7 +188,7 @@ fn check_disk(data_dir: &Path) -> Result<(), Unusable> {
             code: ExitCode::OsUnfit,
             what: WHAT.to_owned(),
             why: format!(
-                "the executor would look for the properties of the disk in {whole}, and they are not there ({error})"
+                "the io_uring executor needs the disk properties in {whole}, but they cannot be read ({error})"
             ),
             remedy: "put server.data_dir on another disk".to_owned(),
         }
@@ -196,25 +196,25 @@ fn check_disk(data_dir: &Path) -> Result<(), Unusable> {
     })
 }
 
-/// The executor opens files with O_DIRECT everywhere but on tmpfs.
+/// Checks for O_DIRECT support, which the executor needs on every file system except tmpfs.
 fn check_direct(data_dir: &Path) -> Result<(), Unusable> {
     use nix::sys::statfs::{TMPFS_MAGIC, statfs};
     use std::os::unix::fs::OpenOptionsExt;
     let data_dir = data_dir.ancestors().find(|dir| dir.exists()).unwrap_or(data_dir);
-    // A file without a name, which leaves nothing behind.
+    // Use an unnamed file so that nothing is left behind.
     let opened = fs::File::options().write(true).custom_flags(libc::O_DIRECT | libc::O_TMPFILE).open(data_dir);
     let is_refused = opened.is_err_and(|error| error.raw_os_error() == Some(libc::EINVAL));
     if !is_refused || statfs(data_dir).is_ok_and(|it| it.filesystem_type() == TMPFS_MAGIC) {
         return Ok(());
     }
-    let (why, remedy) = ("the file system has no O_DIRECT".into(), "put server.data_dir on ext4 or XFS".into());
+    let (why, remedy) = ("the file system does not support O_DIRECT".into(), "put server.data_dir on ext4 or XFS".into());
     Err(StartFailure { code: ExitCode::OsUnfit, what: WHAT.to_owned(), why, remedy }.into())
 }
 
 fn check_disk_properties(whole: &Path) -> io::Result<()> {
     let whole = match fs::canonicalize(whole) {
         Ok(whole) => whole,
-        // No such device: a file system in memory.
+        // An in-memory file system has no block device.
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
         Err(error) => return Err(error),
     };
@@ -245,44 +245,45 @@ fn seccomp_mode() -> Option<u32> {
 fn io_uring_failure(errno: Errno, disabled: Option<u32>, seccomp: Option<u32>) -> StartFailure {
     let (why, remedy) = match (errno, disabled, seccomp) {
         (_, Some(2), _) => (
-            "the sysctl kernel.io_uring_disabled is 2: io_uring is off for every process".to_owned(),
-            "sysctl -w kernel.io_uring_disabled=0, and keep it in /etc/sysctl.d".to_owned(),
+            "the sysctl kernel.io_uring_disabled is 2, which disables io_uring for all processes".to_owned(),
+            "run sysctl -w kernel.io_uring_disabled=0, and persist the setting in /etc/sysctl.d".to_owned(),
         ),
         (Errno::EPERM, Some(1), _) => (
-            "the sysctl kernel.io_uring_disabled is 1: only privileged processes and the group kernel.io_uring_group may use it".to_owned(),
-            "set kernel.io_uring_group to a group of the node's user, or sysctl -w kernel.io_uring_disabled=0".to_owned(),
+            "the sysctl kernel.io_uring_disabled is 1, which restricts io_uring to privileged processes and members of kernel.io_uring_group".to_owned(),
+            "set kernel.io_uring_group to a group of the node's user, or run sysctl -w kernel.io_uring_disabled=0".to_owned(),
         ),
-        // Mode 2 alone proves nothing: a filter that allows io_uring, as the unit's own does, has it too.
+        // Seccomp mode 2 alone is inconclusive, because a filter may allow io_uring, as the systemd unit's filter does.
         (Errno::EPERM | Errno::EACCES, _, Some(2)) => (
-            format!("a seccomp filter refuses it ({}); the default profile of Docker and Kubernetes does so", errno.desc()),
+            format!("a seccomp filter blocks io_uring ({}), as the default profiles of Docker and Kubernetes do", errno.desc()),
             "run the container with a profile that allows io_uring_setup, io_uring_enter and io_uring_register (docker run \
              --security-opt seccomp=profile.json); in systemd check SystemCallFilter"
                 .to_owned(),
         ),
         (Errno::ENOSYS, _, Some(2)) => (
-            "a seccomp filter hides it, as Podman's default profile does, or this kernel has none".to_owned(),
+            "a seccomp filter hides io_uring, as Podman's default profile does, or the kernel does not support it".to_owned(),
             "allow io_uring_setup, io_uring_enter and io_uring_register in the profile (podman run --security-opt \
              seccomp=profile.json)"
                 .to_owned(),
         ),
         (Errno::ENOSYS, _, _) => (
-            "this kernel has no io_uring".to_owned(),
+            "this kernel does not support io_uring".to_owned(),
             "use Linux 5.15 or later".to_owned(),
         ),
         (Errno::ENOMEM, _, _) => (
             "not enough locked memory is left for this user (io_uring_setup: ENOMEM)".to_owned(),
-            "set LimitMEMLOCK=64M in the unit; other processes of the same user count as well".to_owned(),
+            "set LimitMEMLOCK=64M in the systemd unit; other processes of the same user also count against the limit".to_owned(),
         ),
         (Errno::EMFILE | Errno::ENFILE, _, _) => (
             errno.desc().to_owned(),
-            "raise LimitNOFILE in the unit, or the sysctl fs.file-max".to_owned(),
+            "raise LimitNOFILE in the systemd unit, or the sysctl fs.file-max".to_owned(),
         ),
         _ => (
             errno.desc().to_owned(),
-            "`strace -e io_uring_setup` shows the refusal; security modules may forbid it".to_owned(),
+            "inspect the failing call with `strace -e io_uring_setup`; a security module may be blocking it".to_owned(),
         ),
     };
-    // A shortage may be gone at the next start; after OsUnfit systemd does not try one.
+    // A resource shortage may be temporary, so use an exit code after which systemd restarts the node. It does not
+    // after `OsUnfit`.
     let code = match errno {
         Errno::ENOMEM | Errno::EMFILE | Errno::ENFILE | Errno::EAGAIN => ExitCode::Failed,
         _ => ExitCode::OsUnfit,
@@ -322,7 +323,7 @@ mod tests {
         let by_threads = fall_back(StorageIo::Auto, Err(failure(Errno::EPERM).into())).unwrap();
         assert_eq!(by_threads.io, StorageIo::Threads);
         assert!(by_threads.io_uring_unusable.unwrap().contains("seccomp"));
-        // An error where io_uring is required, and where descriptors are only short at this moment.
+        // There is no fallback if io_uring is required or if descriptors are only temporarily exhausted.
         for (wanted, errno, code) in
             [(StorageIo::IoUring, Errno::EPERM, ExitCode::OsUnfit), (StorageIo::Auto, Errno::EMFILE, ExitCode::Failed)]
         {
@@ -336,7 +337,7 @@ mod tests {
     fn a_partition_in_the_place_of_its_disk_is_no_disk() {
         let dir = tempfile::tempdir().unwrap();
         let whole = dir.path().join("259:0");
-        // A file system in memory, and one over several disks.
+        // In-memory and multi-disk file systems have no block device.
         check_disk_properties(&whole).unwrap();
         fs::create_dir_all(whole.join("slaves")).unwrap();
         check_disk_properties(&whole).unwrap_err();
@@ -348,7 +349,7 @@ mod tests {
         check_disk_properties(&whole).unwrap();
         fs::remove_file(whole.join("queue/rotational")).unwrap();
         check_disk_properties(&whole).unwrap_err();
-        // The real disk of this machine.
+        // Check this machine's real disk.
         check_disk(dir.path()).unwrap();
     }
 
@@ -363,7 +364,7 @@ mod tests {
     #[test]
     fn descriptors_are_warned_about_only() {
         assert!(raise_descriptor_limit(1).is_none());
-        let warning = raise_descriptor_limit(u64::MAX).expect("nobody has that many");
+        let warning = raise_descriptor_limit(u64::MAX).expect("an unreachable limit should cause a warning");
         assert!(warning.contains("LimitNOFILE"), "{warning}");
     }
 }

@@ -1,7 +1,7 @@
-//! Retries with a time limit, for what the previous supervisor may still hold: the lock of the data directory, the ports.
+//! Bounded retries for resources that a previous supervisor may still hold: the data directory lock and the ports.
 //!
-//! Linux releases a dying supervisor's files before its daemons are dead, and a daemon may hold a descriptor a moment longer. So a start
-//! that follows a kill directly has to wait a little, but never without an end.
+//! Linux closes a dying supervisor's files before its daemons have exited, so a daemon may hold a descriptor slightly
+//! longer. A start immediately after a kill must therefore wait briefly.
 
 use crate::signals::Signals;
 use crate::start_error::StartError;
@@ -11,15 +11,15 @@ const STEP: Duration = Duration::from_millis(20);
 
 /// The outcome of one attempt.
 pub(crate) enum Attempt<T, E> {
-    /// It worked.
+    /// The attempt succeeded.
     Done(T),
-    /// Not yet, for this reason, which the last attempt returns.
+    /// The attempt failed but may be retried. The error is returned if the timeout has expired.
     Retry(E),
-    /// Another attempt would not help.
+    /// The attempt failed permanently.
     Failed(E),
 }
 
-/// Tries until it works, cannot work, or `limit` has passed.
+/// Calls `attempt` until it succeeds or fails permanently, or until `timeout` expires.
 pub(crate) fn retry<T, E: Into<StartError>>(
     signals: &Signals,
     limit: Duration,

@@ -1,6 +1,7 @@
-//! The supervisor's signals, taken from a descriptor instead of handlers.
+//! Signal handling for the supervisor, using a descriptor instead of handlers.
 //!
-//! SIGTERM, SIGINT and SIGHUP are blocked and read through a signalfd. Children start with an empty mask (see [`crate::spawn`]).
+//! SIGTERM, SIGINT and SIGHUP are blocked and read through a signalfd. Children start with an empty mask (see
+//! [`crate::spawn`]).
 
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::sys::signal::{SaFlags, SigAction, SigHandler, SigSet, Signal, sigaction};
@@ -9,7 +10,7 @@ use std::io;
 use std::os::fd::{AsFd, BorrowedFd};
 use std::time::Duration;
 
-/// What a signal asks for.
+/// The action that a signal requests.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Request {
     /// SIGTERM or SIGINT.
@@ -24,8 +25,8 @@ pub struct Signals {
 }
 
 impl Signals {
-    /// Blocks the signals and opens the descriptor. SIGCHLD gets its default disposition back: a parent that ignored it would have the
-    /// kernel reap our children before we have seen their exit.
+    /// Blocks the signals and opens the signalfd. Also resets SIGCHLD to its default disposition, because if the parent
+    /// ignored it, the kernel would reap the daemons before the supervisor saw their exit status.
     pub fn take() -> io::Result<Signals> {
         let mut set = SigSet::empty();
         set.add(Signal::SIGTERM);
@@ -33,21 +34,21 @@ impl Signals {
         set.add(Signal::SIGHUP);
         set.thread_block()?;
         let default = SigAction::new(SigHandler::SigDfl, SaFlags::empty(), SigSet::empty());
-        // SAFETY: installing the default disposition runs no code of ours in a handler.
+        // SAFETY: Restoring the default disposition installs no handler.
         unsafe { sigaction(Signal::SIGCHLD, &default)? };
         let fd = SignalFd::with_flags(&set, SfdFlags::SFD_NONBLOCK | SfdFlags::SFD_CLOEXEC)?;
         Ok(Signals { fd })
     }
 
-    /// The next request, if one is pending.
+    /// Returns the next pending request, if any.
     pub fn next(&self) -> Option<Request> {
         let info = self.fd.read_signal().ok()??;
         let number = i32::try_from(info.ssi_signo).unwrap_or(0);
         if number == Signal::SIGHUP as i32 { Some(Request::Reload) } else { Some(Request::Stop) }
     }
 
-    /// Sleeps for `duration`. Returns early, with `true`, if a stop is requested. A reload request is dropped: nothing runs yet
-    /// that could reload.
+    /// Sleeps for `duration`, or returns `true` early if a stop is requested. Reload requests are discarded because no
+    /// daemon is running yet.
     pub fn pause(&self, duration: Duration) -> bool {
         let timeout = PollTimeout::try_from(duration).unwrap_or(PollTimeout::MAX);
         let mut fds = [PollFd::new(self.fd.as_fd(), PollFlags::POLLIN)];

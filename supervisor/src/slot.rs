@@ -1,4 +1,4 @@
-//! The supervisor's state of one daemon: its process, its heartbeats, and its published status.
+//! The supervisor's per-daemon state: the process, its heartbeats and its published status.
 
 use crate::plan::{Heartbeats, KillReason, Limits};
 use crate::spawn::Process;
@@ -7,20 +7,21 @@ use mareedb_ipc::world::wall_ms;
 use mareedb_ipc::{BoardReader, DaemonState, DaemonStatus, Gauge, LastExit, Role};
 use std::fs;
 
-/// State of one daemon over all its runs.
+/// The state of one daemon across restarts.
 pub(crate) struct Slot {
     pub role: Role,
-    /// The daemon's status board, which outlives its processes.
+    /// The daemon's status page, which persists across restarts.
     pub board: BoardReader,
     pub process: Option<Process>,
     pub heartbeats: Heartbeats,
-    /// Whether the process reports that it serves.
+    /// Whether the process reports that it is serving.
     pub serving: bool,
-    /// Why the supervisor has killed the process, which is not reaped yet.
+    /// The reason why the supervisor killed the process. Cleared when the process is reaped.
     pub killed: Option<KillReason>,
-    /// Why its last start failed, until one succeeds.
+    /// The error from the last failed spawn. Cleared when a spawn succeeds.
     pub start_error: Option<String>,
-    /// A reload came before this process could take SIGHUP: it gets it after its first heartbeat.
+    /// Whether a reload occurred before the process could handle SIGHUP. If so, the signal is sent after its first
+    /// heartbeat.
     pub missed_reload: bool,
     started_unix_ms: u64,
     /// Number of processes started so far.
@@ -51,16 +52,17 @@ impl Slot {
         }
     }
 
-    /// Call before a process is started: its first heartbeat may come before the spawning call has returned.
+    /// Resets heartbeat tracking. Call this before spawning, because the first heartbeat may arrive before the spawn
+    /// call returns.
     ///
     /// # Panics
-    /// The previous process was not reaped.
+    /// Panics if the previous process has not been reaped.
     pub fn starting(&mut self) {
-        assert!(self.process.is_none(), "RING-8: one runs already");
+        assert!(self.process.is_none(), "RING-8: the previous process has not been reaped");
         self.heartbeats = Heartbeats::new(self.board.beats());
     }
 
-    /// Takes over the process that was started.
+    /// Takes ownership of a newly spawned process.
     pub fn started(&mut self, process: Process) {
         self.process = Some(process);
         self.serving = false;
@@ -72,7 +74,7 @@ impl Slot {
         self.rss_bytes = 0;
     }
 
-    /// The process has ended and was reaped.
+    /// Records that the process has exited and been reaped.
     pub fn ended(&mut self, exit: LastExit) {
         self.process = None;
         self.serving = false;
@@ -82,22 +84,23 @@ impl Slot {
         self.last_exit = Some(exit);
     }
 
-    /// Reads the board, once a tick. Returns whether the process has been silent for too long, and whether it serves.
+    /// Reads the status page. Returns whether the heartbeat has timed out and whether the process is serving. Call this
+    /// once per tick.
     ///
-    /// Before the first heartbeat, Ready on the board is that of the previous run: a daemon clears it before it beats. So the
-    /// heartbeats are read first: whoever saw one sees that, too.
+    /// Until the first heartbeat, `Ready` may be left over from the previous run. A daemon clears it before its first
+    /// heartbeat, so reading the heartbeat counter first guarantees that a stale value is never used.
     pub fn poll(&mut self, limits: &Limits) -> (bool, bool) {
         let silent = self.heartbeats.tick(self.board.beats(), self.serving, limits);
         let ready = self.board.get(Gauge::Ready) == 1;
         (silent, ready && self.heartbeats.is_alive())
     }
 
-    /// Number of starts but the first.
+    /// Returns the number of starts after the first.
     pub fn restarts(&self) -> u64 {
         self.spawns.saturating_sub(1)
     }
 
-    /// Reads the resident set and the processor time of the threads from /proc.
+    /// Samples the resident set size and per-thread CPU time from /proc.
     pub fn measure(&mut self) {
         if let Some(process) = &self.process {
             self.rss_bytes = resident_bytes(process.pid()).unwrap_or(self.rss_bytes);
@@ -105,7 +108,7 @@ impl Slot {
         }
     }
 
-    /// The status to publish.
+    /// Returns the status to publish.
     pub fn status(&self, shutting_down: bool, tick_ms: u64) -> DaemonStatus {
         let state = match (&self.process, self.killed) {
             (Some(_), Some(KillReason::Hung)) => DaemonState::Hung,
@@ -154,7 +157,8 @@ mod tests {
         slot.starting();
     }
 
-    /// Many starts: each clears Ready, then beats, while the supervisor reads both.
+    /// Simulates many starts. Each clears `Ready` and then sends a heartbeat, while the supervisor reads both
+    /// concurrently.
     #[test]
     fn ready_of_the_previous_run_is_ignored() {
         const STARTS: u64 = 20_000;
@@ -184,7 +188,7 @@ mod tests {
                 }
             }
         });
-        assert_eq!(believed, 0, "of {STARTS} starts");
+        assert_eq!(believed, 0, "a stale Ready value was used in some of {STARTS} starts");
     }
 
     #[test]

@@ -21,12 +21,12 @@ pub const BACKLOG: i32 = 4096;
 pub struct Sockets {
     rest: OwnedFd,
     grpc: OwnedFd,
-    /// Addresses that REST and gRPC listen on, for the log.
+    /// The bound REST and gRPC addresses, for logging.
     pub addresses: [SocketAddr; 2],
 }
 
 impl Sockets {
-    /// Binds and listens; waits for taken ports for at most `limit` each.
+    /// Binds and listens on both ports, waiting up to `timeout` for each port that is in use.
     pub fn bind(
         host: &str,
         rest_port: u16,
@@ -39,7 +39,7 @@ impl Sockets {
                 code: ExitCode::Config,
                 what: format!("cannot listen on {host}:{rest_port}"),
                 why: "server.rest_port and cluster.consensus_port are the same".to_owned(),
-                remedy: "give them different ports; without a setting they are 8080 and 7001".to_owned(),
+                remedy: "use different ports; the defaults are 8080 and 7001".to_owned(),
             }
             .into());
         }
@@ -48,12 +48,12 @@ impl Sockets {
         Ok(Sockets { rest, grpc, addresses: [rest_address, grpc_address] })
     }
 
-    /// The listener of the REST port, for gatewayd alone.
+    /// Returns the REST listener, which only gatewayd inherits.
     pub fn rest(&self) -> RawFd {
         self.rest.as_raw_fd()
     }
 
-    /// The listener of the consensus port, for gatewayd alone.
+    /// Returns the consensus port's listener, which only gatewayd inherits.
     pub fn grpc(&self) -> RawFd {
         self.grpc.as_raw_fd()
     }
@@ -72,7 +72,7 @@ fn listen_on(
         Err(errno) => {
             let failure = bind_failure(address, setting, errno, limit);
             match errno {
-                // At boot an address may come up later than the node.
+                // At boot, the address may be assigned after the node starts.
                 Errno::EADDRINUSE | Errno::EADDRNOTAVAIL => Attempt::Retry(failure),
                 _ => Attempt::Failed(failure),
             }
@@ -80,13 +80,13 @@ fn listen_on(
     })
 }
 
-/// Parses the address. Names are not accepted: a resolver may hold up a start.
+/// Parses the listen address. Host names are rejected because a DNS lookup could delay startup.
 fn address_of(host: &str, port: u16) -> Result<SocketAddr, StartFailure> {
     host.parse::<IpAddr>().map(|address| SocketAddr::new(address, port)).map_err(|error| StartFailure {
         code: ExitCode::Config,
         what: format!("cannot listen on server.listen_addr = \"{host}\""),
         why: error.to_string(),
-        remedy: "set it to an address of this machine, or to 0.0.0.0 for all of them".to_owned(),
+        remedy: "set it to an IP address of this machine, or to 0.0.0.0 for all interfaces".to_owned(),
     })
 }
 
@@ -114,21 +114,21 @@ fn bind_failure(address: SocketAddr, setting: &str, errno: Errno, limit: Duratio
     let (code, why, remedy) = match errno {
         Errno::EADDRINUSE => (
             ExitCode::Unavailable,
-            format!("another process listens there, and still did after {waited} ms"),
+            format!("the address was still in use by another process after {waited} ms"),
             format!(
-                "`ss -ltnp 'sport = :{}'` shows who; stop it, or change {setting} or server.listen_addr",
+                "find the process with `ss -ltnp 'sport = :{}'` and stop it, or change {setting} or server.listen_addr",
                 address.port()
             ),
         ),
         Errno::EADDRNOTAVAIL => (
             ExitCode::Unavailable,
-            format!("no interface of this machine has the address, nor got it within {waited} ms"),
-            "correct server.listen_addr, or use 0.0.0.0; `ip address` shows what there is".to_owned(),
+            format!("the address was not assigned to any interface of this machine within {waited} ms"),
+            "correct server.listen_addr, or use 0.0.0.0; `ip address` lists the available addresses".to_owned(),
         ),
         Errno::EACCES | Errno::EPERM => (
             ExitCode::NoPermission,
             errno.desc().to_owned(),
-            format!("ports below 1024 need CAP_NET_BIND_SERVICE: change {setting}, or grant it in the unit"),
+            format!("ports below 1024 need CAP_NET_BIND_SERVICE: change {setting}, or grant the capability in the systemd unit"),
         ),
         other => (
             ExitCode::Unavailable,
@@ -147,7 +147,7 @@ mod tests {
     fn failure(result: Result<Sockets, StartError>) -> StartFailure {
         match result {
             Err(StartError::Failed(failure)) => failure,
-            other => panic!("expected a fault, got {other:?}"),
+            other => panic!("expected a failure, got {other:?}"),
         }
     }
 
@@ -157,7 +157,7 @@ mod tests {
         let sockets = Sockets::bind("127.0.0.1", 0, 0, Duration::ZERO, &signals).unwrap();
         for address in sockets.addresses {
             assert_ne!(address.port(), 0);
-            TcpStream::connect(address).expect("queued by the kernel");
+            TcpStream::connect(address).expect("the kernel should queue the connection");
         }
     }
 
@@ -184,6 +184,6 @@ mod tests {
         let equal = failure(Sockets::bind("127.0.0.1", 7001, 7001, zero, &signals));
         assert_eq!(equal.code, ExitCode::Config);
         let name = failure(Sockets::bind("localhost", 0, 0, zero, &signals));
-        assert_eq!(name.code, ExitCode::Config, "it is not looked up");
+        assert_eq!(name.code, ExitCode::Config, "host names must not be resolved");
     }
 }

@@ -1,13 +1,14 @@
 //! Starts the daemons as child processes.
 //!
 //! **Invariants.**
-//! - SUP-2: a daemon never outlives its supervisor. PDEATHSIG kills it when the supervisor's *main thread* ends, so daemons are
-//!   started from there only; the window before the child has asked for that signal is closed by comparing getppid with the pid
-//!   that forked it. exec takes the signal away when the executable has capabilities, so that the daemon does both again.
-//! - A daemon is the same version as its supervisor: what is executed is a descriptor of the supervisor's own executable that was
-//!   opened at the start, not a path that an upgrade may have replaced since.
-//! - A daemon inherits stdio and what its inheritance names; every other descriptor is close-on-exec.
-//! - Each daemon leads a process group of its own, so that Ctrl-C in a terminal reaches the supervisor alone.
+//! - SUP-2: A daemon never outlives its supervisor. PDEATHSIG fires when the spawning *thread* exits, so only the main
+//!   thread spawns daemons. In case the supervisor dies before the signal is set, the child then compares `getppid`
+//!   with the supervisor's pid. The daemon repeats both steps, because exec clears the signal if the executable has
+//!   file capabilities.
+//! - A daemon has the same version as its supervisor. It is executed through a descriptor of the supervisor's
+//!   executable that was opened at startup, because an upgrade may since have replaced the file at that path.
+//! - A daemon inherits only stdio and the descriptors listed in its inheritance. All others are close-on-exec.
+//! - Each daemon leads its own process group, so Ctrl-C in a terminal reaches only the supervisor.
 
 use crate::notify::VARIABLES;
 use crate::sandbox::{Sandbox, Sandboxes};
@@ -26,18 +27,18 @@ use std::os::unix::process::CommandExt;
 use std::path::Path;
 use std::process::{Command, Stdio};
 
-/// Environment variable: the standard library's stack size of new threads.
+/// The environment variable that sets the standard library's stack size for new threads.
 const STACK: &str = "RUST_MIN_STACK";
-/// The daemons' threads use some 50 KiB.
+/// Stack size of the daemons' threads, which use about 50 KiB.
 const STACK_BYTES: usize = 512 << 10;
 
-/// The executable of supervisor and daemons, held open.
+/// An open descriptor of the executable that the supervisor and the daemons share.
 pub struct Executable {
     fd: OwnedFd,
 }
 
 impl Executable {
-    /// The executable that this process runs.
+    /// Opens the executable of the current process.
     pub fn own() -> io::Result<Executable> {
         let flags = OFlag::O_PATH | OFlag::O_CLOEXEC;
         let fd = nix::fcntl::open(Path::new("/proc/self/exe"), flags, Mode::empty())?;
@@ -45,36 +46,36 @@ impl Executable {
     }
 }
 
-/// A running process of a daemon. Dropping it neither kills nor reaps.
+/// A handle to a daemon process. Dropping it neither kills nor reaps the process.
 pub struct Process {
     pid: u32,
     pidfd: OwnedFd,
 }
 
-/// How a process ended.
+/// The exit status of a process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ExitStatus {
-    /// By a signal.
+    /// The process was terminated by this signal.
     Signal(i32),
-    /// With a code.
+    /// The process exited with this code.
     Code(i32),
 }
 
 impl Process {
-    /// This process, as if it had been spawned, for tests that do nothing with it.
+    /// Returns a placeholder handle to the current process, for tests that never signal or reap it.
     #[cfg(test)]
     pub(crate) fn current() -> io::Result<Process> {
         Ok(Process { pid: std::process::id(), pidfd: std::fs::File::open("/proc/self/stat")?.into() })
     }
 
-    /// The process id.
+    /// Returns the process id.
     pub fn pid(&self) -> u32 {
         self.pid
     }
 
-    /// Sends a signal; a process that is gone already is fine.
+    /// Sends a signal. Does nothing if the process has already exited.
     pub fn signal(&self, signal: Signal) {
-        // SAFETY: a plain system call with a descriptor that we own, no pointers that the kernel would follow (siginfo is null).
+        // SAFETY: `self` owns the descriptor, and the only pointer argument (`siginfo`) is null.
         unsafe {
             libc::syscall(
                 libc::SYS_pidfd_send_signal,
@@ -86,14 +87,14 @@ impl Process {
         }
     }
 
-    /// Reaps the process if it has ended; `None`: it runs. Never waits.
+    /// Reaps the process without blocking. Returns `None` if it is still running.
     ///
-    /// The kernel is asked directly: nix's `waitid` reaps a process that ended by a real-time signal, too, and then fails, since it has no
-    /// name for such signals.
+    /// This calls libc directly. For a process killed by a real-time signal, nix's `waitid` would reap the process and
+    /// then fail, because it cannot represent such signals.
     pub fn reap(&self) -> io::Result<Option<ExitStatus>> {
         let pidfd = libc::id_t::try_from(self.pidfd.as_raw_fd()).map_err(io::Error::other)?;
         let flags = libc::WEXITED | libc::WNOHANG;
-        // SAFETY: siginfo_t is plain data, of which zeros are a value, and the kernel writes no more than one.
+        // SAFETY: An all-zero `siginfo_t` is valid, and the kernel writes at most one.
         let (info, failed) = unsafe {
             let mut info: libc::siginfo_t = std::mem::zeroed();
             let failed = libc::waitid(libc::P_PIDFD, pidfd, &raw mut info, flags) != 0;
@@ -102,7 +103,7 @@ impl Process {
         if failed {
             return Err(io::Error::last_os_error());
         }
-        // SAFETY: waitid has filled these in, or left zeros: nobody has ended.
+        // SAFETY: `waitid` has set these fields, or left them zero if the process has not exited.
         let (pid, status) = unsafe { (info.si_pid(), info.si_status()) };
         Ok(match info.si_code {
             _ if pid == 0 => None,
@@ -111,7 +112,7 @@ impl Process {
         })
     }
 
-    /// Kills the process and waits until it is gone, which is short. For one that could not be watched.
+    /// Kills the process and blocks briefly until it has exited. Used for a process that cannot be monitored.
     pub fn kill_and_reap(self) {
         self.signal(Signal::SIGKILL);
         let mut fds = [PollFd::new(self.pidfd.as_fd(), PollFlags::POLLIN)];
@@ -126,10 +127,10 @@ impl AsFd for Process {
     }
 }
 
-/// Starts `role`.
+/// Spawns the daemon for `role`.
 ///
 /// # Panics
-/// If this is not the main thread (SUP-2).
+/// Panics if not called on the main thread (SUP-2).
 pub fn spawn(
     executable: &Executable,
     role: Role,
@@ -137,7 +138,7 @@ pub fn spawn(
     extra: &[(&str, RawFd)],
     sandboxes: Option<&Sandboxes>,
 ) -> io::Result<Process> {
-    assert_eq!(gettid(), getpid(), "SUP-2: daemons are started by the main thread");
+    assert_eq!(gettid(), getpid(), "SUP-2: daemons must be started by the main thread");
     let supervisor = getpid();
     let sandbox = sandboxes.map(|all| all.prepare(role, executable.fd.as_fd())).transpose()?;
     let mut fds = inherit.fds;
@@ -154,20 +155,20 @@ pub fn spawn(
     for name in VARIABLES {
         command.env_remove(name);
     }
-    // Where memory is limited by what a process could use (ulimit -d, strict overcommit), stacks count as a whole.
+    // Limits on virtual memory (`ulimit -d`, strict overcommit) count the full size of every stack.
     if std::env::var_os(STACK).is_none() {
         command.env(STACK, STACK_BYTES.to_string());
     }
-    // SAFETY: between fork and exec only system calls are made: prctl, getppid, sigprocmask, fcntl, and those of the sandbox. Nothing allocates or locks; the
-    // vector was built before the fork.
+    // SAFETY: Between fork and exec, the closure makes only system calls: prctl, getppid, sigprocmask, fcntl and those
+    // of the sandbox. It neither allocates nor locks, and `fds` was built before the fork.
     unsafe {
         command.pre_exec(move || {
             set_pdeathsig(Signal::SIGKILL)?;
             if getppid() != supervisor {
-                // The supervisor died before the line above, so that the signal never comes.
+                // The supervisor died before the parent-death signal was set, so the signal will never arrive.
                 return Err(Errno::ESRCH.into());
             }
-            // The supervisor reads its signals from a descriptor and blocks them; a mask outlives exec.
+            // Unblock the signals that the supervisor reads through its signalfd, because the mask survives exec.
             sigprocmask(SigmaskHow::SIG_SETMASK, Some(&SigSet::empty()), None)?;
             for fd in &fds {
                 let fd = BorrowedFd::borrow_raw(*fd);
@@ -182,7 +183,7 @@ pub fn spawn(
     match pidfd_open(pid) {
         Ok(pidfd) => Ok(Process { pid, pidfd }),
         Err(error) => {
-            // Without a pidfd nobody could watch it, so it must not live. Waiting here is short: it was just killed.
+            // The child cannot be monitored without a pidfd, so kill it. The wait after SIGKILL is brief.
             let mut child = child;
             let _ = child.kill();
             let _ = child.wait();
@@ -192,12 +193,12 @@ pub fn spawn(
 }
 
 fn pidfd_open(pid: u32) -> io::Result<OwnedFd> {
-    // SAFETY: a plain system call without pointers; the child is ours and not reaped, so the pid cannot name another process.
+    // SAFETY: The system call takes no pointers. The child has not been reaped, so its pid cannot have been reused.
     let fd = unsafe { libc::syscall(libc::SYS_pidfd_open, pid, 0u32) };
     let fd = i32::try_from(fd).map_err(io::Error::other)?;
     if fd < 0 {
         return Err(io::Error::last_os_error());
     }
-    // SAFETY: the kernel has just returned this descriptor (close-on-exec) and nobody else knows it.
+    // SAFETY: The kernel has just returned this close-on-exec descriptor, so it has no other owner.
     Ok(unsafe { OwnedFd::from_raw_fd(fd) })
 }

@@ -1,19 +1,19 @@
-//! Errors of a node's start: what, where, why, what to do, and the exit code.
+//! Startup errors, each with a cause, a remedy and an exit code.
 
 use mareedb_ipc::ExitCode;
 use std::fmt;
 use std::io;
 
-/// Why a node cannot start. Printed once, where the process ends.
+/// An error that prevents the node from starting. It is printed once, just before the process exits.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct StartFailure {
-    /// The exit code that the node ends with.
+    /// The node's exit code.
     pub code: ExitCode,
-    /// What was tried, and where: `cannot listen on 10.0.0.1:8080`.
+    /// The operation that failed, such as `cannot listen on 10.0.0.1:8080`.
     pub what: String,
-    /// Why it failed.
+    /// The cause of the failure.
     pub why: String,
-    /// What an operator can do.
+    /// Instructions for the operator.
     pub remedy: String,
 }
 
@@ -25,12 +25,12 @@ impl fmt::Display for StartFailure {
 
 impl std::error::Error for StartFailure {}
 
-/// How a start ends before any daemon runs.
+/// The reason why startup was aborted before any daemon was spawned.
 #[derive(Debug)]
 pub enum StartError {
-    /// It cannot go on.
+    /// A startup step failed.
     Failed(StartFailure),
-    /// A stop was asked for while the start waited.
+    /// A stop was requested while startup was waiting.
     Stopped,
 }
 
@@ -40,7 +40,7 @@ impl From<StartFailure> for StartError {
     }
 }
 
-/// The kernel's description of an error, without Rust's `(os error 98)`.
+/// Returns the system's description of an error, without a suffix such as `(os error 98)`.
 pub(crate) fn error_text(error: &io::Error) -> String {
     match error.raw_os_error() {
         Some(number) => nix::errno::Errno::from_raw(number).desc().to_owned(),

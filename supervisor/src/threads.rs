@@ -1,21 +1,21 @@
-//! How busy a daemon's threads are, by /proc.
+//! Measures the CPU usage of a daemon's threads through /proc.
 
 use std::collections::HashMap;
 use std::fs;
 use std::time::Instant;
 
-/// Processor time of a process's threads at the last look.
+/// The CPU time of a process's threads at the last sample.
 #[derive(Debug, Default)]
 pub(crate) struct Threads {
     pid: u32,
     looked: Option<Instant>,
-    /// Nanoseconds by thread id.
+    /// CPU time in nanoseconds, by thread id.
     used: HashMap<String, u64>,
 }
 
 impl Threads {
-    /// The share of a processor that the busiest thread used since the last look, in thousandths; 0 at the first one, and where the kernel
-    /// does not tell.
+    /// Returns the CPU usage of the busiest thread since the last sample, in thousandths of a core. Returns 0 for the
+    /// first sample or if the kernel does not report CPU times.
     pub(crate) fn busiest(&mut self, pid: u32) -> u32 {
         if self.pid != pid {
             *self = Threads { pid, ..Threads::default() };
@@ -37,7 +37,7 @@ impl Threads {
     }
 }
 
-/// Nanoseconds on a processor by thread.
+/// Returns the CPU time of each thread in nanoseconds.
 fn processor_times(pid: u32) -> HashMap<String, u64> {
     let threads = fs::read_dir(format!("/proc/{pid}/task"));
     let threads = threads.into_iter().flatten().flatten();
@@ -58,8 +58,8 @@ mod tests {
     fn a_thread_that_works_is_busier_than_one_that_sleeps() {
         let pid = std::process::id();
         let mut threads = Threads::default();
-        assert_eq!(threads.busiest(pid), 0, "the first look has no time");
-        // Beside other tests this thread may get little of a processor, but it gets some.
+        assert_eq!(threads.busiest(pid), 0, "the first sample has no baseline");
+        // Concurrent tests may leave this thread little CPU time, but it always gets some.
         let began = Instant::now();
         while processor_times(pid).values().sum::<u64>() < 50_000_000 || began.elapsed() < Duration::from_millis(20) {
             std::hint::black_box(began.elapsed());

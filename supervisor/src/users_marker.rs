@@ -1,4 +1,4 @@
-//! Opens the file `has-users` in the data directory for gatewayd, which may open no files itself.
+//! Opens the `has-users` file in the data directory on behalf of gatewayd, which is not allowed to open it.
 
 use std::fs::{self, File};
 use std::io;
@@ -6,10 +6,10 @@ use std::os::fd::OwnedFd;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 
-/// To be called with the directory's lock.
+/// Opens or creates the marker file. The caller must hold the directory's lock.
 pub(crate) fn open(data_dir: &Path) -> io::Result<OwnedFd> {
     let path = data_dir.join("has-users");
     let open = || File::options().read(true).write(true).create(true).truncate(false).mode(0o600).open(&path);
-    // A node that was once started as root has left a file that its user cannot open.
+    // An earlier run as root may have left a file that the node's user cannot open, so replace it.
     open().or_else(|_| fs::remove_file(&path).and_then(|()| open())).map(OwnedFd::from)
 }

@@ -1,4 +1,5 @@
-//! `maree-db-server recover`: a way back when most members are lost for good (docs/runbooks/lost-majority.md).
+//! Implements `maree-db-server recover`, which recovers a cluster that has permanently lost a majority of its members.
+//! See docs/runbooks/lost-majority.md.
 
 mod others;
 
@@ -18,25 +19,27 @@ use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-/// Steps of a recovery.
+/// Subcommands of `recover`.
 #[derive(Subcommand)]
 pub enum Recover {
-    /// Says what this stopped node has. Changes nothing.
+    /// Show which data this stopped node holds, without changing anything.
     Plan(Plan),
-    /// Has this stopped node begin a new cluster, alone, with what it has, when it is started next.
+    /// Make this stopped node form a new single-node cluster from its data when it next starts.
     Apply(Apply),
 }
 
 /// Arguments of `recover apply`.
 #[derive(Args)]
 pub struct Apply {
-    /// Id of the cluster that is lost, as `recover plan` shows it.
+    /// ID of the lost cluster, as shown by `recover plan`.
     #[arg(long, value_name = "ID")]
     cluster: String,
-    /// Continues although some members could not be asked. Make sure first that they do not run: two clusters would accept writes.
+    /// Continue even if some members could not be queried. First make sure that they are not running, or two clusters
+    /// would accept writes.
     #[arg(long)]
     assume_lost: bool,
-    /// Continues although this node's copy is damaged or in quarantine. The new cluster may serve nothing.
+    /// Continue even if this node's replica is damaged or in quarantine. The new cluster may be unable to serve
+    /// requests.
     #[arg(long)]
     accept_damage: bool,
 }
@@ -44,15 +47,15 @@ pub struct Apply {
 /// Arguments of `recover plan`.
 #[derive(Args)]
 pub struct Plan {
-    /// `table` for people, `json` to be compared on another node.
+    /// Output format. Use `json` to create a file for --with on another node.
     #[arg(short, long, value_enum, default_value_t = Format::Table)]
     output: Format,
-    /// What another node that is left has printed as JSON; repeatable. The one that has most is named.
+    /// Compare with the JSON output of another surviving node, and recommend the most up-to-date node. Can be repeated.
     #[arg(long, value_name = "FILE")]
     with: Vec<PathBuf>,
 }
 
-/// For whom something is printed.
+/// The output format.
 #[derive(Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub enum Format {
     Table,
@@ -68,31 +71,33 @@ struct GroupEnd {
     committed_index: u64,
 }
 
-/// What a node has.
+/// A summary of the data on a surviving node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct Survivor {
     node: String,
     cluster: String,
     groups: Vec<GroupEnd>,
-    /// Why its copy cannot serve; `None`: it can, or the file is of release 0.2.0.
+    /// The reason why the node's replica cannot serve requests. `None` if it is intact or if release 0.2.0 wrote the
+    /// summary.
     #[serde(default)]
     damage: Option<String>,
 }
 
 impl Survivor {
-    /// The end of the keys' log, by which nodes are compared: as in an election, the later term wins, then the longer log.
+    /// Returns the last term and index in the log of the first data partition. Nodes are compared as in a Raft
+    /// election: the higher term wins, then the longer log.
     fn end(&self) -> (u64, u64) {
         self.end_of(FIRST_DATA_GROUP.0)
     }
 
-    /// The same for any partition.
+    /// Returns the last term and index in the log of `partition`.
     fn end_of(&self, partition: u32) -> (u64, u64) {
         let data = self.groups.iter().find(|group| group.group == partition);
         data.map_or((0, 0), |group| (group.last_term, group.last_index))
     }
 }
 
-/// The configuration with which the other members are asked over TLS; `None`: this node has no usable certificates.
+/// Returns the TLS configuration for querying other members, or `None` if this node has no usable certificates.
 fn tls_client(config: &Config) -> Option<Arc<mareedb_tls::rustls::ClientConfig>> {
     let file = std::fs::read(&config.tls.file).ok().filter(|_| config.tls.mode != TlsMode::Off)?;
     let mut client = mareedb_tls::client(&PemFile::parse(&file).ok()?.authorities, None).ok()?;
@@ -100,30 +105,30 @@ fn tls_client(config: &Config) -> Option<Arc<mareedb_tls::rustls::ClientConfig>>
     Some(Arc::new(client))
 }
 
-/// What this node's log has, and where the other members may be.
+/// Reads this node's log. Returns a summary of it and the known addresses of the other members.
 fn read_log(config: &Config) -> Result<(Survivor, Others), String> {
     let survey = offline_recovery::survey(config)?;
     if survey.groups.iter().any(|end| end.group.is_journal()) {
-        return Err("the node belongs to a cluster in BFT mode, where no single node is believed: see docs/runbooks/validator.md".into());
+        return Err("recovery is not supported in BFT mode, where no single node is trusted: see docs/runbooks/validator.md".into());
     }
     let identity = survey.records.iter().find(|record| record.name == IDENTITY);
-    let identity = identity.ok_or("the data directory has no identity")?;
+    let identity = identity.ok_or("the data directory contains no node identity; check server.data_dir")?;
     let (identity, _) = decode_identity(&identity.value).map_err(|error| error.to_string())?;
-    let formed = identity.formed.ok_or("the node belongs to no cluster: there is nothing to recover")?;
+    let formed = identity.formed.ok_or("the node does not belong to a cluster: there is nothing to recover")?;
     if survey.records.iter().any(|record| record.name == REMOVED) {
         return Err(format!(
-            "{} was removed from its cluster, and lacks all writes since then. Recover a node that was still a member, or restore a backup into a new cluster: docs/backup.md",
+            "{} was removed from its cluster and is missing all later writes. Recover a node that was still a member, or restore a backup into a new cluster: docs/backup.md",
             identity.name
         ));
     }
-    // REC-3
+    // REC-3: Recovery requires a replica of every partition.
     let all = survey.records.iter().find(|record| record.name == PARTITIONS);
     let all: Vec<mareedb_ipc::wire::GroupId> = all.and_then(|record| decode(&record.value).ok()).unwrap_or_default();
     if let Some(group) =
         all.iter().find(|group| !survey.groups.iter().any(|end| end.group == **group && end.last.is_some()))
     {
         return Err(format!(
-            "the node has no replica of partition {}, and one that goes on alone needs all. Take a node that has all, or restore a backup into a new cluster: docs/partitions.md",
+            "the node has no replica of partition {}, but recovery requires all partitions. Use a node that holds all of them, or restore a backup into a new cluster: docs/partitions.md",
             group.0
         ));
     }
@@ -134,7 +139,7 @@ fn read_log(config: &Config) -> Result<(Survivor, Others), String> {
         last_index: index(end.last),
         committed_index: index(end.committed),
     });
-    // Members may have come and gone since the cluster formed.
+    // The membership may have changed since the cluster formed.
     let members = survey.records.iter().find(|record| record.name == MEMBERS);
     let members: Vec<String> = members.and_then(|record| decode(&record.value).ok()).unwrap_or_default();
     let first = formed.members.iter();
@@ -153,24 +158,24 @@ fn read_log(config: &Config) -> Result<(Survivor, Others), String> {
     Ok((Survivor { node: identity.name, cluster, groups: groups.collect(), damage: None }, others))
 }
 
-/// Reads all of this node's data, and returns why it cannot serve; `None`: it can.
+/// Verifies all of this node's data. Returns the reason why it cannot be served, or `None` if it is intact.
 fn damage(config: &Config) -> Option<String> {
     super::verify::with_progress(config).findings.into_iter().next().map(|finding| finding.text)
 }
 
-/// Returns a text about the members that could not be asked, if there are any.
+/// Queries the other members, and returns a warning if the state of any of them is unknown.
 ///
 /// # Errors
-/// The others have a quorum: nothing is lost, and a recovery would take the cluster away from them.
+/// Returns an error if the other members have a quorum. No data is lost in that case, and a recovery would take the
+/// cluster away from them.
 fn ask_others(mine: &Survivor, others: &Others) -> Result<Option<String>, String> {
     match others.quorum(&mine.cluster) {
         Quorum::Lost => Ok(None),
         Quorum::Serves(name) => Err(format!(
-            "{name} and others serve this cluster: nothing is to be recovered, and nothing was done. Start this node, it gets what it lacks"
+            "{name} and other members are still serving this cluster, so no recovery is needed and nothing was changed. Start this node, and it will catch up"
         )),
         Quorum::Unknown(why) => Ok(Some(format!(
-            "it is not known whether the other members still serve:\n  {}\n\
-             Stop the nodes that run. If you are sure that the others are lost or switched off, add --assume-lost to recover apply",
+            "cannot determine whether the other members are still serving:\n  {}\nStop any nodes that are running. If you are sure that the others are lost or switched off, add --assume-lost to recover apply",
             why.join("\n  ")
         ))),
     }
@@ -186,12 +191,12 @@ fn table(survivor: &Survivor) -> String {
         ));
     }
     if let Some(damage) = &survivor.damage {
-        text.push_str(&format!("The copy of {} is damaged or in quarantine: {damage}\n", survivor.node));
+        text.push_str(&format!("The replica on {} is damaged or in quarantine: {damage}\n", survivor.node));
     }
     text
 }
 
-/// Which node to go on with, and what may be lost.
+/// Recommends the node to recover from, and describes the writes that may be lost.
 fn advice(all: &[Survivor], program: &str) -> Result<String, String> {
     let groups = all.iter().flat_map(|one| &one.groups).map(|end| end.group);
     let partitions: BTreeSet<u32> = groups.filter(|group| *group >= FIRST_DATA_GROUP.0).collect();
@@ -199,25 +204,23 @@ fn advice(all: &[Survivor], program: &str) -> Result<String, String> {
     let best = all
         .iter()
         .max_by_key(|one| (one.damage.is_none(), ends(one), std::cmp::Reverse(&one.node)))
-        .ok_or("no node")?;
+        .ok_or("there are no nodes to compare")?;
     if let Some(other) = all.iter().find(|one| one.cluster != best.cluster) {
         return Err(format!(
-            "{} belongs to cluster {}, and {} to {}",
+            "{} belongs to cluster {}, but {} belongs to cluster {}; compare only nodes of the same cluster",
             other.node, other.cluster, best.node, best.cluster
         ));
     }
     if best.damage.is_some() {
         return Ok(format!(
-            "No node has a sound copy. Look for another node, or restore a backup into a new cluster: docs/backup.md\n\
-             As a last resort, on {} alone: {program} recover apply --cluster {} --accept-damage\n",
+            "No node has an intact replica. Look for another node, or restore a backup into a new cluster: docs/backup.md\nAs a last resort, run this on {} only: {program} recover apply --cluster {} --accept-damage\n",
             best.node, best.cluster
         ));
     }
     for other in all.iter().filter(|one| one.damage.is_none()) {
         if let Some(partition) = partitions.iter().find(|it| other.end_of(**it) > best.end_of(**it)) {
             return Ok(format!(
-                "No node has most: {} is ahead of {} in partition {partition}, and behind it in another. Whichever you go on with, the other's last writes are lost.\n\
-                 Choose by the tables, and run there alone: {program} recover apply --cluster {}\n",
+                "No node is ahead in all partitions: {} is ahead of {} in partition {partition}, but behind it in another. Whichever you recover, the other node's latest writes are lost.\nChoose a node from the tables above, and run this on that node only: {program} recover apply --cluster {}\n",
                 other.node, best.node, best.cluster
             ));
         }
@@ -225,17 +228,16 @@ fn advice(all: &[Survivor], program: &str) -> Result<String, String> {
     let (term, index) = best.end();
     if (term, index) == (0, 0) {
         return Ok(format!(
-            "{} has no keys at all. Look for another node, or disk, that is left before you go on.\n",
+            "{} has no keys. Look for another surviving node or disk before you continue.\n",
             best.node
         ));
     }
     let ahead = all.iter().filter(|one| ends(one) > ends(best));
     let ahead =
-        ahead.map(|one| format!("{} has later writes, but its copy cannot serve. Keep its directory.\n", one.node));
+        ahead.map(|one| format!("{} has later writes, but its replica cannot serve requests. Keep its data directory.\n", one.node));
     let ahead = ahead.collect::<Vec<_>>().concat();
     Ok(format!(
-        "{ahead}{} has most: its keys end with entry {index} of term {term}. Writes that the lost nodes have acknowledged beyond that are lost.\n\
-         Go on there, and on no other node: {program} recover apply --cluster {}\n",
+        "{ahead}{} has most recent data: its log ends at entry {index} of term {term}. Any later writes that the lost nodes acknowledged are lost.\nRun this on that node only: {program} recover apply --cluster {}\n",
         best.node, best.cluster
     ))
 }
@@ -259,7 +261,7 @@ fn plan(config: &Config, plan: &Plan, program: &str) -> Result<String, String> {
     }
     if plan.with.is_empty() {
         text.push_str(&format!(
-            "Run this with -o json on every other node that is left, and give the files to one of them: {program} recover plan --with FILE\n",
+            "Run this command with -o json on every other surviving node, then compare the files on one node: {program} recover plan --with FILE\n",
         ));
     }
     text.push_str(&advice(&all, program)?);
@@ -272,35 +274,33 @@ fn plan(config: &Config, plan: &Plan, program: &str) -> Result<String, String> {
 fn apply(config: &Config, arguments: &Apply) -> Result<String, String> {
     let ((mine, others), cluster) = (read_log(config)?, arguments.cluster.as_str());
     if mine.cluster != cluster {
-        return Err(format!("{} belongs to cluster {}, not to {cluster}: nothing was done", mine.node, mine.cluster));
+        return Err(format!("{} belongs to cluster {}, not to {cluster}: nothing was changed. Use the ID that recover plan shows", mine.node, mine.cluster));
     }
     if mine.end() == (0, 0) {
-        return Err(format!("{} has no data: nothing was done", mine.node));
+        return Err(format!("{} has no data: nothing was changed. Recover another node, or restore a backup", mine.node));
     }
-    // REC-4
+    // REC-4: A member that cannot be queried is not assumed to be lost.
     if let Some(unknown) = ask_others(&mine, &others)?.filter(|_| !arguments.assume_lost) {
-        return Err(format!("{unknown}. Nothing was done"));
+        return Err(format!("{unknown}. Nothing was changed"));
     }
     if let Some(damage) = damage(config).filter(|_| !arguments.accept_damage) {
         return Err(format!(
-            "the copy of {} is damaged or in quarantine, so a cluster recovered from it may serve nothing: {damage}\n\
-             Recover another node, or restore a backup. To continue all the same, add --accept-damage. Nothing was done",
+            "the replica on {} is damaged or in quarantine, so a cluster recovered from it may be unable to serve requests: {damage}\nRecover another node, or restore a backup. To continue anyway, add --accept-damage. Nothing was changed",
             mine.node
         ));
     }
-    let before = RandomId::parse(cluster).ok_or("a cluster's id has 32 hexadecimal digits")?;
+    let before = RandomId::parse(cluster).ok_or("the cluster ID must have 32 hexadecimal digits")?;
     let request = Request { before, cluster: RandomId::draw() };
     let dir = Path::new(&config.server.data_dir);
     offline_recovery::leave_request(dir, &encode(&request)).map_err(|error| format!("{}: {error}", dir.display()))?;
     Ok(format!(
-        "{} begins cluster {} with what it has when it is started next.\n\
-         Keep the other nodes of the old cluster off: they would serve clients. Keep copies of their data directories, empty them, start them, and add\n\
-         each: maree-db-cli cluster add-node ADDR\n",
+        "{} will form cluster {} from its data when it next starts.\nKeep the other nodes of the old cluster stopped, because they would serve clients.\nTo reuse one, back up and empty its data directory, start it, and run: maree-db-cli cluster add-node ADDR\n",
         mine.node, request.cluster
     ))
 }
 
-/// Withdraws a recovery that was asked for and has not begun, if the others serve by now: most members were only down.
+/// Cancels a pending recovery if the other members are serving again, which means that the majority was only
+/// temporarily down.
 pub fn withdraw_needless(config: &Config) {
     let dir = Path::new(&config.server.data_dir);
     let Some(request) = offline_recovery::read_request(dir).and_then(|value| decode::<Request>(&value).ok()) else {
@@ -318,28 +318,28 @@ pub fn withdraw_needless(config: &Config) {
         Quorum::Unknown(why) => {
             return tracing::warn!(
                 ?why,
-                "the recovery begins as requested, although it is not known whether the other members serve"
+                "starting the requested recovery, although it is unknown whether the other members are serving"
             );
         }
     };
     match offline_recovery::withdraw_request(dir) {
         Ok(()) => tracing::warn!(
-            "a recovery was asked for, but {name} and others serve this cluster: it is withdrawn, and this node gets what it lacks"
+            "cancelled the requested recovery because {name} and other members are still serving this cluster; this node will catch up"
         ),
-        Err(error) => tracing::error!(%error, "a needless recovery cannot be withdrawn"),
+        Err(error) => tracing::error!(%error, "cannot cancel a recovery that is no longer needed"),
     }
 }
 
-/// Runs a step. `file`: the configuration file, which the commands that are advised name, too.
+/// Runs a `recover` subcommand. `file` is the configuration path to include in suggested commands.
 pub fn run(step: &Recover, config: &Config, file: &Path) -> ExitCode {
     let program = if file == Path::new(DEFAULT_FILE) {
         "maree-db-server".to_owned()
     } else {
         format!("maree-db-server --config {}", file.display())
     };
-    // Held to the end, so that no node starts meanwhile.
+    // Hold the lock until the command finishes, so that the node cannot start in the meantime.
     let done = super::verify::lock(Path::new(&config.server.data_dir)).map_err(|(code, why)| match code {
-        ExitCode::Locked => "the node runs: stop it first (systemctl stop mareedb)".to_owned(),
+        ExitCode::Locked => "the node is running: stop it first (systemctl stop mareedb)".to_owned(),
         _ => why,
     });
     let done = done.and_then(|_lock| match step {
@@ -384,7 +384,7 @@ mod tests {
         assert!(advice.contains("--config x recover apply --cluster a"), "{advice}");
     }
 
-    /// Each node has its own file first: all have to name the same one.
+    /// Each node lists its own summary first, but all nodes must make the same recommendation.
     #[test]
     fn of_two_that_have_the_same_one_is_named_and_never_an_empty_one() {
         let [a, b] = ["node1", "node2"].map(|node| survivor(node, "a", 4, 20));
@@ -403,7 +403,7 @@ mod tests {
         };
         let said = |first| advice(&[with_two("node1", first, 5), with_two("node2", 20, 9)], "").unwrap();
         assert!(said(20).starts_with("node2 has most"));
-        assert!(said(21).starts_with("No node has most: node2 is ahead of node1 in partition 2"));
+        assert!(said(21).starts_with("No node is ahead in all partitions: node2 is ahead of node1 in partition 2"));
     }
 
     #[test]
@@ -413,7 +413,7 @@ mod tests {
         let said = |index| advice(&[damaged(index), survivor("node2", "a", 4, 20)], "").unwrap();
         assert!(said(20).starts_with("node2 has most"), "{}", said(20));
         assert!(said(21).starts_with("node1 has later writes") && said(21).contains("node2 has most"), "{}", said(21));
-        assert!(advice(&[damaged(20)], "").unwrap().starts_with("No node has a sound copy"));
+        assert!(advice(&[damaged(20)], "").unwrap().starts_with("No node has an intact replica"));
     }
 
     #[test]

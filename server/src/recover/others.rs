@@ -1,7 +1,7 @@
-//! Asks the other members of a cluster whether they serve without this node.
+//! Determines whether the other members of a cluster are serving without this node.
 //!
-//! REC-4: a member counts as gone only if its machine refuses the connection, or if its status shows that it is empty or has no
-//! quorum of this cluster. Everything else is reported as unknown.
+//! REC-4: A member counts as lost only if its machine refuses the connection, or if its status shows that it is empty
+//! or has no quorum in this cluster. Every other result is reported as unknown.
 
 use mareedb_tls::rustls::pki_types::ServerName;
 use mareedb_tls::rustls::{ClientConfig, ClientConnection, StreamOwned};
@@ -12,44 +12,44 @@ use std::net::{TcpStream, ToSocketAddrs};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-/// Time limit of each step of a request.
+/// Timeout for each step of a request.
 const STEP_LIMIT: Duration = Duration::from_secs(2);
-/// Members that may be electing a leader are asked again for this long.
+/// Maximum time to keep polling members that may be electing a leader.
 const ELECTION_LIMIT: Duration = Duration::from_secs(10);
 const PAUSE: Duration = Duration::from_millis(200);
-/// Bytes of a response that are read.
+/// Maximum number of bytes read from a response.
 const RESPONSE_BYTES_MAX: u64 = 16 << 20;
 
-/// Where the other members may be, and how they are asked.
+/// The known addresses of the other members, and the TLS configuration for querying them.
 #[derive(Default)]
 pub struct Others {
-    /// Addresses of their REST ports.
+    /// The members' REST addresses.
     pub rest: BTreeSet<String>,
-    /// Addresses of their ports for peers.
+    /// The members' peer addresses.
     pub peers: BTreeSet<String>,
-    /// `None`: this node has no certificates.
+    /// The TLS client configuration, or `None` if this node has no certificates.
     pub tls: Option<Arc<ClientConfig>>,
 }
 
-/// What is known of the other members.
+/// The quorum status of the other members.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Quorum {
-    /// They have no quorum.
+    /// The other members have no quorum.
     Lost,
-    /// The node with this name or address has one.
+    /// The node with this name or address has a quorum.
     Serves(String),
-    /// They may have one. Each text names an address and what could not be found out there.
+    /// The other members may have a quorum. Each message names an address and explains why its state is unknown.
     Unknown(Vec<String>),
 }
 
-/// The result of asking one address.
+/// The result of querying one address.
 enum Probe {
     /// The machine refuses the connection.
     Refused,
-    /// A node runs there, and has no quorum of this cluster.
+    /// The node is running but has no quorum in this cluster.
     NoQuorum,
     Serves(String),
-    /// A node runs there that may get a quorum in a moment.
+    /// The node is running and may reach a quorum shortly.
     Undecided(&'static str),
     Failed(io::Error),
 }
@@ -59,12 +59,12 @@ fn connect(addr: &str) -> io::Result<TcpStream> {
     for resolved in addr.to_socket_addrs()? {
         match TcpStream::connect_timeout(&resolved, STEP_LIMIT) {
             Ok(stream) => return stream.set_read_timeout(Some(STEP_LIMIT)).map(|()| stream),
-            // A name counts as refusing only if all of its addresses do.
+            // Report a refused connection only if every address of the host refuses it.
             Err(error) if failure.as_ref().is_none_or(is_refusal) => failure = Some(error),
             Err(_) => {}
         }
     }
-    Err(failure.unwrap_or_else(|| io::Error::other("the name has no address")))
+    Err(failure.unwrap_or_else(|| io::Error::other("the host name does not resolve to an address")))
 }
 
 fn is_refusal(error: &io::Error) -> bool {
@@ -77,12 +77,12 @@ fn host(addr: &str) -> &str {
 
 /// Returns the body of the response to a GET.
 fn get(mut stream: impl Read + Write, addr: &str, path: &str) -> io::Result<Vec<u8>> {
-    // With HTTP/1.0 the response ends with the connection.
+    // With HTTP/1.0, the server closes the connection after the response.
     stream.write_all(format!("GET {path} HTTP/1.0\r\nHost: {addr}\r\n\r\n").as_bytes())?;
     let mut response = Vec::new();
     stream.take(RESPONSE_BYTES_MAX).read_to_end(&mut response)?;
     let end = response.windows(4).position(|bytes| bytes == b"\r\n\r\n");
-    Ok(response.split_off(end.ok_or_else(|| io::Error::other("its response is not HTTP"))? + 4))
+    Ok(response.split_off(end.ok_or_else(|| io::Error::other("the response is not valid HTTP"))? + 4))
 }
 
 fn parse_status(body: &[u8]) -> Option<Value> {
@@ -93,11 +93,11 @@ fn judge(status: &Value, cluster: &str) -> Probe {
     let unknown = |why| Probe::Failed(io::Error::other(why));
     for reason in status["reasons"].as_array().into_iter().flatten() {
         match reason["code"].as_str() {
-            Some("CONSENSUS_STARTING" | "STARTING") => return Probe::Undecided("a node is starting there"),
+            Some("CONSENSUS_STARTING" | "STARTING") => return Probe::Undecided("that node is starting"),
             Some("REMOVED") => {
                 return unknown("that node was removed, so the cluster may have members that this node does not know");
             }
-            Some("RECOVERED") => return unknown("that node says that the cluster was recovered already"),
+            Some("RECOVERED") => return unknown("that node reports that the cluster was already recovered"),
             _ => {}
         }
     }
@@ -113,7 +113,7 @@ fn judge(status: &Value, cluster: &str) -> Probe {
     }
     let count = |field: &str| status[field].as_u64().unwrap_or(0);
     if count("members_online") >= count("quorum").max(1) {
-        return Probe::Undecided("that node hears enough members for a quorum, although they do not serve");
+        return Probe::Undecided("that node can reach enough members for a quorum, although they are not serving");
     }
     Probe::NoQuorum
 }
@@ -130,31 +130,32 @@ impl Others {
         if let Some(status) = parse_status(&plain).or_else(|| self.status_over_tls(addr)) {
             return Ok(judge(&status, cluster));
         }
-        // It needs credentials. It tells anybody whether it serves, but not which cluster.
+        // The status requires credentials. `/readyz` does not, but it does not identify the cluster.
         Ok(match &get(connect(addr)?, addr, "/readyz")?[..] {
             b"ready\n" => Probe::Serves(addr.to_owned()),
-            _ => Probe::Undecided("something runs there that is not ready, and does not show its status"),
+            _ => Probe::Undecided("a server is running but is not ready and does not report its status"),
         })
     }
 
     fn probe(&self, addr: &str, cluster: &str) -> Probe {
         self.ask(addr, cluster).unwrap_or_else(|error| match error.kind() {
             ErrorKind::ConnectionRefused => Probe::Refused,
-            ErrorKind::WouldBlock | ErrorKind::TimedOut => Probe::Failed(io::Error::other("no response in time")),
+            ErrorKind::WouldBlock | ErrorKind::TimedOut => Probe::Failed(io::Error::other("the request timed out")),
             _ => Probe::Failed(error),
         })
     }
 
-    /// Describes the peers that run although no REST port of their machine has responded: they may use another one.
+    /// Describes the peers that are running although no REST port on their machine responded. They may use a different
+    /// REST port.
     fn unasked_peers(&self, probes: &[(&String, Probe)]) -> Vec<String> {
         let is_refused = |peer: &&String| {
             probes.iter().all(|(addr, probe)| host(addr) != host(peer) || matches!(probe, Probe::Refused))
         };
         let running = self.peers.iter().filter(is_refused).filter(|peer| connect(peer).is_ok());
-        running.map(|peer| format!("{peer}: a node runs there, and its REST port cannot be reached")).collect()
+        running.map(|peer| format!("{peer}: that node is running, but its REST port cannot be reached")).collect()
     }
 
-    /// Finds out whether the others have a quorum of this cluster. That takes up to the time of an election.
+    /// Determines whether the other members have a quorum in this cluster. May block for the duration of an election.
     pub fn quorum(&self, cluster: &str) -> Quorum {
         self.quorum_within(cluster, ELECTION_LIMIT)
     }
@@ -162,11 +163,11 @@ impl Others {
     fn quorum_within(&self, cluster: &str, limit: Duration) -> Quorum {
         let until = Instant::now() + limit;
         loop {
-            // All at once, because each lost machine takes the whole time limit.
+            // Probe concurrently, because each unreachable machine takes the full timeout.
             let probes: Vec<(&String, Probe)> = std::thread::scope(|scope| {
                 let spawn = |addr| scope.spawn(move || (addr, self.probe(String::as_str(addr), cluster)));
                 let threads: Vec<_> = self.rest.iter().map(spawn).collect();
-                threads.into_iter().map(|thread| thread.join().expect("a probe does not panic")).collect()
+                threads.into_iter().map(|thread| thread.join().expect("a probe thread should not panic")).collect()
             });
             let mut unknown = Vec::new();
             for (addr, probe) in &probes {
@@ -202,7 +203,7 @@ mod tests {
         (listener, addr)
     }
 
-    /// A node that gives each of these responses to one request.
+    /// Starts a mock node that returns these responses in order, one per request.
     fn node(responses: &'static [&'static str]) -> Others {
         let (listener, addr) = listen();
         std::thread::spawn(move || {

@@ -1,13 +1,13 @@
-//! Failures of daemons (failed starts, exits, hangs), and what follows: a restart with back-off, new links, an escalation, or the
-//! end of the node.
+//! Handles daemon failures (failed starts, exits and hangs) by restarting with backoff, replacing links, escalating, or
+//! shutting down the node.
 
 use super::{
     Action, ExitCause, KillReason, Millis, Phase, Renewal, RestartPolicy, START_ORDER, State, index_of, kill, shutdown,
 };
 use mareedb_ipc::{ExitCode, Role};
 
-/// The daemon could not be started: the machine is short of something. Restarting the others would not help, and they could not
-/// be started either.
+/// Schedules a retry for a daemon that could not be spawned because of a resource shortage. Restarting the other
+/// daemons would not help, and spawning them would fail too.
 pub(super) fn start_failed(state: &mut State, role: Role, now: Millis) {
     let daemon = state.daemon(role);
     daemon.failed_starts += 1;
@@ -16,24 +16,26 @@ pub(super) fn start_failed(state: &mut State, role: Role, now: Millis) {
     state.daemon(role).phase = Phase::Down { due };
 }
 
-/// The daemon's process has ended and was reaped.
+/// Handles a daemon process that has exited and been reaped.
 pub(super) fn exited(state: &mut State, role: Role, cause: ExitCause, now: Millis, actions: &mut Vec<Action>) {
     state.daemon(role).failed_starts = 0;
     if cause == ExitCause::NeedsOperator(ExitCode::DiskFault) {
-        // Also of a process that was being stopped or killed, and whatever the node is shutting down for (STO-FAULT).
+        // This applies even if the process was being stopped or killed, and overrides any other shutdown reason
+        // (STO-FAULT).
         state.daemon(role).phase = Phase::Down { due: now };
         shutdown::begin_with(state, ExitCode::DiskFault, now);
         return;
     }
     match state.daemon(role).phase {
-        // The supervisor has ended it, and has counted a death against whoever was to blame. `due` may already carry a back-off.
+        // The supervisor terminated the process and has already counted a crash against the responsible daemon, so a
+        // backoff may apply.
         Phase::Killed { .. } | Phase::Stopping { .. } => mark_down(state, role, now),
         Phase::Up { .. } => died(state, role, cause, now, actions),
         Phase::Down { .. } => {}
     }
 }
 
-/// The daemon ended by itself.
+/// Handles an exit that the supervisor did not cause.
 fn died(state: &mut State, role: Role, cause: ExitCause, now: Millis, actions: &mut Vec<Action>) {
     if state.shutdown.is_some() {
         state.daemon(role).phase = Phase::Down { due: now };
@@ -69,31 +71,32 @@ fn died(state: &mut State, role: Role, cause: ExitCause, now: Millis, actions: &
     }
 }
 
-/// The daemon had no heartbeat for `for_ms` and is taken for hung.
+/// Handles a daemon that is considered hung after `for_ms` without a heartbeat.
 pub(super) fn went_silent(state: &mut State, role: Role, for_ms: Millis, now: Millis, actions: &mut Vec<Action>) {
     if !matches!(state.daemon(role).phase, Phase::Up { .. }) {
         return;
     }
     if let Some(shutdown) = &state.shutdown {
-        // A stop has its own limits. Before it, while daemons hand over, the node serves, which it cannot do without this one.
+        // Shutdown has its own timeouts. During the handover, however, the node is still serving and needs this daemon.
         if shutdown.is_handing_over() {
             kill(state, role, KillReason::Hung, now, actions);
         }
     } else {
-        // Counted now, so that the exit that follows is not counted again. Time without heartbeats is no service.
+        // Count the crash now, because the exit that follows is not counted. Time without heartbeats does not count as
+        // uptime.
         count_death(state, role, now.saturating_sub(for_ms), now, actions);
         kill(state, role, KillReason::Hung, now, actions);
     }
 }
 
-/// The process is gone. The daemon is due again after its back-off.
+/// Marks a daemon as down and schedules its restart after the backoff.
 fn mark_down(state: &mut State, role: Role, now: Millis) {
     let due = now + backoff(&state.policy, state.daemons[index_of(role)].short_runs);
     state.daemon(role).phase = Phase::Down { due };
 }
 
-/// Resets short runs and the exit that needs an operator if the daemon has served for long enough, however it ends. Returns whether it has, up to
-/// `until`.
+/// Clears `short_runs` and `needs_operator` if the daemon had served for `stable_ms` by `until`, regardless of how the
+/// run ends. Returns whether it had.
 pub(super) fn reset_if_stable(state: &mut State, role: Role, until: Millis) -> bool {
     let stable_ms = state.policy.stable_ms;
     let daemon = state.daemon(role);
@@ -109,7 +112,7 @@ pub(super) fn reset_if_stable(state: &mut State, role: Role, until: Millis) -> b
     long
 }
 
-/// Counts a death against a daemon, which served until `until`, and escalates when its budget is used up.
+/// Counts a crash against a daemon that stopped serving at `until`, and escalates if its restart budget is exhausted.
 fn count_death(state: &mut State, role: Role, until: Millis, now: Millis, actions: &mut Vec<Action>) {
     let long = reset_if_stable(state, role, until);
     let policy = state.policy.clone();
@@ -150,13 +153,13 @@ fn schedule_renewal(state: &mut State, ends: (Role, Role), why: KillReason) {
     }
 }
 
-/// Why a running daemon has to be killed, since its links are being replaced; `None`: it may stay.
+/// Returns the reason to kill a running daemon whose links are being replaced, or `None` if it may keep running.
 pub(super) fn kill_reason(state: &State, role: Role) -> Option<KillReason> {
     let up = matches!(state.daemons[index_of(role)].phase, Phase::Up { .. });
     state.renewals.iter().find(|renewal| up && renewal.concerns(role)).map(|renewal| renewal.why)
 }
 
-/// Pause before a restart: none before the first, then doubling.
+/// Returns the delay before a restart. The first restart is immediate, and later delays double.
 fn backoff(policy: &RestartPolicy, short_runs: usize) -> Millis {
     match short_runs {
         0 | 1 => 0,

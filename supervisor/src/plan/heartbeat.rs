@@ -1,22 +1,22 @@
-//! Detects hung daemons by their heartbeats, counted in the supervisor's own ticks.
+//! Detects hung daemons by counting the supervisor's ticks since their last heartbeat.
 //!
-//! A tick counts once, however late it comes: when the whole machine (or only the supervisor) was paused, no daemon has missed more ticks
-//! than the supervisor has made, so a pause kills nobody. A heartbeat proves only that the main loop runs.
+//! A tick counts once no matter how late it is, so a pause of the supervisor or the whole machine does not get a daemon
+//! killed. A heartbeat proves only that the daemon's main loop is running.
 
 use super::Millis;
 
-/// How long a daemon may be without a heartbeat before it counts as hung.
+/// Heartbeat timeouts after which a daemon is considered hung.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Limits {
-    /// Time between two ticks.
+    /// Interval between ticks.
     pub tick_ms: Millis,
-    /// Limit while it serves.
+    /// Timeout while the daemon is serving.
     pub serving_ms: Millis,
-    /// Limit before it serves: recovery reads the log, which may take long.
+    /// Timeout before the daemon is serving. Recovery reads the log, which can be slow.
     pub starting_ms: Millis,
 }
 
-/// Heartbeats of one run of a daemon.
+/// Tracks the heartbeats of one run of a daemon.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Heartbeats {
     beats: u64,
@@ -25,12 +25,12 @@ pub struct Heartbeats {
 }
 
 impl Heartbeats {
-    /// For a process that is about to start, with the counter that the previous run left.
+    /// Creates a tracker for a process that is about to start. `beats` is the counter value left by the previous run.
     pub fn new(beats: u64) -> Self {
         Heartbeats { beats, has_beaten: false, silent_ticks: 0 }
     }
 
-    /// Call once a tick with the counter and whether the daemon serves. Returns whether it has been silent for too long.
+    /// Records the heartbeat counter and returns whether the daemon has timed out. Call this once per tick.
     pub fn tick(&mut self, beats: u64, serving: bool, limits: &Limits) -> bool {
         if beats != self.beats {
             self.beats = beats;
@@ -43,17 +43,17 @@ impl Heartbeats {
         self.silent_for_ms(limits.tick_ms) >= limit_ms
     }
 
-    /// Whether a tick has seen a heartbeat of this run.
+    /// Returns whether any tick has observed a heartbeat from this run.
     pub fn is_alive(&self) -> bool {
         self.has_beaten
     }
 
-    /// Whether this run has had a heartbeat, by a counter that is newer than the last tick's.
+    /// Returns whether this run has sent a heartbeat, given a counter value read after the last tick.
     pub fn has_beaten(&self, beats: u64) -> bool {
         self.has_beaten || beats != self.beats
     }
 
-    /// Time without a heartbeat, in ticks of the supervisor.
+    /// Returns the time since the last heartbeat, derived from the number of ticks.
     pub fn silent_for_ms(&self, tick_ms: Millis) -> Millis {
         self.silent_ticks * tick_ms
     }

@@ -1,30 +1,34 @@
-//! The restart policy: a pure function of (state, event, now).
+//! The restart policy, a pure function of the state, an event and the current time.
 //!
-//! **Purpose.** [`decide`] returns what to do when a daemon exits, goes silent, or the node is asked to stop. It reads no clock,
-//! starts no process and draws no random number, so every rule below is tested without a process.
+//! **Purpose.** [`decide`] returns the actions to take when a daemon exits or hangs, or when a stop is requested. It
+//! uses no clock, processes or randomness, so every rule below can be tested in isolation.
 //!
 //! **Rules.**
-//! - The first restart is immediate. A daemon that keeps dying before it has served for [`RestartPolicy::stable_ms`] is restarted with a
-//!   back-off that doubles up to [`RestartPolicy::backoff_max_ms`]; one that served longer starts from zero again. Service lasts until the
-//!   last heartbeat.
-//! - [`RestartPolicy::budget`] deaths of one daemon within [`RestartPolicy::window_ms`], or as many short runs in a row however long they take,
-//!   are an *escalation*: all three daemons get fresh links and are restarted together, in case that something in shared memory
-//!   kills them. The node ends with [`ExitCode::CrashLoop`] when the budget is used up again within
-//!   [`RestartPolicy::escalation_window_ms`], or later by a daemon that has not served for `stable_ms` since.
-//! - When a daemon reports a corrupt link, the death counts against the writer of the bad word, and both ends are restarted over
-//!   links of a new generation. Links are renewed only while both ends are down, because memory is inherited at exec.
-//! - A daemon that could not be started has not died: it is tried again, with the same back-off, for as long as it takes, and the others
-//!   run on.
-//! - Some exit codes need an operator, since no restart cures them (damaged log, bad settings). The second of them ends the node with that code.
-//!   Service in between clears the first one, but not damage, which only a merge or a rare read may meet.
-//! - A disk fault ends the node at once, also one of a process that was being stopped or killed, and replaces the exit code of a
-//!   shutdown that has begun: afterwards the page cache may show what the disk does not hold, and a second try would find no
-//!   fault (STO-FAULT).
-//! - Before a stop consensusd hands its leaderships over, while gatewayd still carries its messages and serves until load balancers
-//!   have seen that the node stops, as long as all daemons live. Then gatewayd, consensusd and storaged are stopped, in this order,
-//!   each with its share of [`RestartPolicy::stop_limit_ms`], then SIGKILL. A second request kills at once. No daemon is started any more.
+//! - The first restart is immediate. A daemon that keeps crashing before it has served for [`RestartPolicy::stable_ms`]
+//!   is restarted with a backoff that doubles up to [`RestartPolicy::backoff_max_ms`]. A longer run resets the backoff.
+//!   Uptime is measured up to the last heartbeat.
+//! - An *escalation* occurs when one daemon has [`RestartPolicy::budget`] crashes within [`RestartPolicy::window_ms`],
+//!   or that many consecutive short runs over any period. All three daemons are then restarted with new links, in case
+//!   the cause is in shared memory. The node exits with [`ExitCode::CrashLoop`] if the budget is exhausted again within
+//!   [`RestartPolicy::escalation_window_ms`], or later by a daemon that has not served for `stable_ms` since the
+//!   escalation.
+//! - When a daemon reports a corrupt link, the crash counts against the daemon that wrote the invalid word, and both
+//!   ends restart with a new generation of links. Links are replaced only while both ends are down, because their
+//!   memory is inherited at exec.
+//! - A failed spawn does not count as a crash. It is retried indefinitely with the same backoff, while the other
+//!   daemons keep running.
+//! - Some exit codes need an operator because a restart cannot fix the cause, such as a damaged log or invalid
+//!   settings. On the second such exit, the node exits with that code. A stable run in between clears the first exit
+//!   unless it reported damage, which may surface only during a compaction or a rare read.
+//! - A disk fault shuts the node down immediately, even if the process was being stopped or killed, and overrides the
+//!   exit code of a shutdown in progress. After a fault, the page cache may hold data that is not on disk, so a
+//!   restarted daemon would not detect the problem (STO-FAULT).
+//! - Before a stop, consensusd transfers its leaderships while gatewayd still carries its messages. As long as all
+//!   daemons are running, gatewayd keeps serving until load balancers have noticed the shutdown. Then gatewayd,
+//!   consensusd and storaged are stopped in that order. Each gets a share of [`RestartPolicy::stop_limit_ms`] before
+//!   SIGKILL. A second stop request kills them immediately. No daemon is started during shutdown.
 //!
-//! **Non-goals.** Which processes exist, how they are signalled, and what is shown of them: the `node` module does that.
+//! **Non-goals.** The `node` module tracks the processes, signals them and publishes their status.
 
 mod failures;
 mod heartbeat;
@@ -48,21 +52,21 @@ pub const START_ORDER: [Role; 3] = [Role::Storage, Role::Consensus, Role::Gatewa
 /// Limits of the restart policy.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RestartPolicy {
-    /// Deaths of a daemon within `window_ms`, or short runs in a row, that are an escalation.
+    /// Number of crashes within `window_ms`, or of consecutive short runs, at which a daemon triggers an escalation.
     pub budget: usize,
-    /// Time within which deaths count against the budget.
+    /// Window in which crashes count against the budget.
     pub window_ms: Millis,
-    /// A run that serves for less is short, and the next restart is delayed.
+    /// Minimum uptime of a stable run. Shorter runs increase the backoff.
     pub stable_ms: Millis,
-    /// Pause before the second restart after short runs; doubles from there.
+    /// Delay before the restart after the second short run. It doubles with each further short run.
     pub backoff_min_ms: Millis,
-    /// Longest pause before a restart.
+    /// Maximum delay before a restart.
     pub backoff_max_ms: Millis,
-    /// A second escalation within this time ends the node.
+    /// Window in which a second escalation shuts the node down.
     pub escalation_window_ms: Millis,
-    /// How long gatewayd may go on serving before the stop begins, for load balancers.
+    /// Time for which gatewayd may keep serving after a stop request, so that load balancers can react.
     pub drain_ms: Millis,
-    /// How long the graceful stop of all daemons may take after that.
+    /// Time allowed for all daemons to stop gracefully after draining.
     pub stop_limit_ms: Millis,
 }
 
@@ -81,102 +85,103 @@ impl Default for RestartPolicy {
     }
 }
 
-/// Why a daemon's process ended, as far as the policy cares.
+/// The cause of a daemon's exit, as classified for the restart policy.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ExitCause {
-    /// Any death that a restart may cure: a signal, a panic, an unexpected exit.
+    /// A failure that a restart may fix, such as a signal, a panic or an unexpected exit.
     Crash,
-    /// It found a corrupt link.
+    /// The daemon detected a corrupt link.
     CorruptLink {
-        /// The daemon that wrote the bad word.
+        /// The daemon that wrote the invalid word.
         blamed: Role,
         /// The other end of the link.
         other: Role,
     },
-    /// It found corrupt memory while it attached, and not which link: all its links are replaced.
+    /// The daemon detected corrupt memory while attaching. The affected link is unknown, so all of its links are
+    /// replaced.
     CorruptAttach,
-    /// It exited with a code that no restart cures.
+    /// The daemon exited with an error that a restart cannot fix.
     NeedsOperator(ExitCode),
 }
 
-/// What the supervisor has observed.
+/// An event observed by the supervisor.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Event {
-    /// Time has passed. The first one starts the daemons.
+    /// Time has passed. The first tick starts the daemons.
     Tick,
-    /// The daemon reports, for the first time in this run, that it serves.
+    /// The daemon reported for the first time in this run that it is serving.
     Serving(Role),
-    /// The daemon's process has ended and was reaped.
+    /// The daemon's process has exited and been reaped.
     Exited(Role, ExitCause),
-    /// The daemon could not be started at all.
+    /// The daemon's process could not be spawned.
     SpawnFailed(Role),
-    /// No heartbeat for so many milliseconds that the daemon is taken for hung.
+    /// The daemon has sent no heartbeat for the given time and is considered hung.
     Silent(Role, Millis),
-    /// The daemon has handed over what it was asked to: consensusd leads nothing, or gatewayd has served long enough for load
-    /// balancers to see the stop.
+    /// The daemon has completed its handover: consensusd has transferred all leaderships, or gatewayd has served long
+    /// enough for load balancers to notice the shutdown.
     HandedOver(Role),
-    /// An operator, or systemd, asks the node to stop.
+    /// An operator or systemd requested a stop.
     Stop,
 }
 
-/// What the supervisor has to do, in this order.
+/// An action for the supervisor. Actions must be performed in the order in which they are returned.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Action {
     /// Start the daemon.
     Spawn(Role),
-    /// Kill it with SIGKILL.
+    /// Kill the daemon with SIGKILL.
     Kill(Role, KillReason),
-    /// Ask it with SIGUSR1 to hand over.
+    /// Send SIGUSR1 to make the daemon transfer its leaderships or drain its clients.
     HandOver(Role),
-    /// Ask it with SIGTERM to stop.
+    /// Send SIGTERM to stop the daemon gracefully.
     Terminate(Role),
-    /// Replace the memory of all links between the two, which are both down.
+    /// Replace the memory of all links between the two daemons, which are both down.
     RenewLinks(Role, Role),
-    /// Log that this daemon has used up its budget, so that all three are restarted.
+    /// Log that this daemon has exhausted its restart budget and that all three daemons will be restarted.
     Escalate(Role),
-    /// End the node with this exit code.
+    /// Exit the supervisor with this code.
     Finish(ExitCode),
 }
 
-/// Why a daemon is killed.
+/// The reason why the supervisor kills a daemon.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum KillReason {
-    /// It had no heartbeat for too long.
+    /// The daemon's heartbeat timed out.
     Hung,
-    /// One of its links is replaced.
+    /// One of the daemon's links is being replaced.
     LinkReplaced,
-    /// All three daemons are restarted together.
+    /// All three daemons are being restarted.
     Escalation,
-    /// It did not stop in time, or the stop was requested twice.
+    /// The daemon did not stop in time, or a stop was requested twice.
     StopLimit,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Phase {
-    /// No process runs; the next one is due at this time.
+    /// No process is running. The next one is scheduled to start at `due`.
     Down { due: Millis },
-    /// A process runs, and serves since this time.
+    /// A process is running. `serving` is the time at which it started serving.
     Up { serving: Option<Millis> },
     /// SIGTERM was sent.
     Stopping { deadline: Millis },
-    /// SIGKILL was sent. Its exit does not count as a death of its own.
+    /// SIGKILL was sent. The resulting exit does not count as a separate crash.
     Killed { since: Millis },
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Daemon {
     phase: Phase,
-    /// Times of its deaths within the window.
+    /// Times of the crashes within the window.
     deaths: Vec<Millis>,
-    /// Runs in a row that served for less than `stable_ms`.
+    /// Number of consecutive runs that served for less than `stable_ms`.
     short_runs: usize,
-    /// The last exit that needs an operator; cleared by a run that served for `stable_ms`.
+    /// The last exit code that needs an operator. A run that serves for `stable_ms` clears it.
     needs_operator: Option<ExitCode>,
-    /// Whether it has ever exited because files are damaged.
+    /// Whether the daemon has ever exited because of damaged files.
     reported_damage: bool,
-    /// Starts in a row that failed.
+    /// Number of consecutive failed spawns.
     failed_starts: usize,
-    /// Whether it has served for `stable_ms` since the last escalation.
+    /// Whether the daemon has served for `stable_ms` since the last escalation.
     stable_since_escalation: bool,
 }
 
@@ -184,7 +189,7 @@ struct Daemon {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Renewal {
     ends: (Role, Role),
-    /// Why an end that still runs is killed.
+    /// The reason to report when killing an end that is still running.
     why: KillReason,
 }
 
@@ -198,23 +203,23 @@ impl Renewal {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct State {
     policy: RestartPolicy,
-    /// In the order of [`START_ORDER`].
+    /// The state of each daemon, in [`START_ORDER`].
     daemons: [Daemon; 3],
     renewals: Vec<Renewal>,
     escalated_at: Option<Millis>,
     shutdown: Option<Shutdown>,
 }
 
-/// Index of a daemon in arrays of three.
+/// Returns the index of a daemon in [`START_ORDER`] and other per-daemon arrays.
 ///
 /// # Panics
-/// For the supervisor, which is no daemon.
+/// Panics if `role` is the supervisor.
 pub fn index_of(role: Role) -> usize {
-    START_ORDER.iter().position(|daemon| *daemon == role).expect("a daemon's role")
+    START_ORDER.iter().position(|daemon| *daemon == role).expect("the role should be a daemon")
 }
 
 impl State {
-    /// All three daemons are down and due at once.
+    /// Creates the initial state, in which all three daemons are down and due to start immediately.
     pub fn new(policy: RestartPolicy) -> Self {
         let down = Daemon {
             phase: Phase::Down { due: 0 },
@@ -234,7 +239,7 @@ impl State {
         }
     }
 
-    /// When [`decide`] needs an [`Event::Tick`] at the latest; `None`: never, if nothing else happens.
+    /// Returns the time by which [`decide`] needs the next [`Event::Tick`], or `None` if nothing is scheduled.
     pub fn wake_at(&self) -> Option<Millis> {
         self.daemons
             .iter()
@@ -251,7 +256,7 @@ impl State {
             .min()
     }
 
-    /// Whether the node is shutting down.
+    /// Returns whether the node is shutting down.
     pub fn is_shutting_down(&self) -> bool {
         self.shutdown.is_some()
     }
@@ -269,7 +274,7 @@ impl State {
     }
 }
 
-/// Applies the policy to an event: returns the next state, and what to do.
+/// Applies the policy to an event. Returns the next state and the actions to perform.
 pub fn decide(mut state: State, event: Event, now: Millis) -> (State, Vec<Action>) {
     let mut actions = Vec::new();
     match event {
@@ -297,13 +302,13 @@ fn kill(state: &mut State, role: Role, why: KillReason, now: Millis, actions: &m
     state.daemon(role).phase = Phase::Killed { since: now };
 }
 
-/// Takes the steps that are due: replaces links whose ends are down, starts daemons, continues the shutdown.
+/// Performs the steps that are due: replacing links whose ends are down, starting daemons, or advancing the shutdown.
 fn take_due_steps(state: &mut State, now: Millis, actions: &mut Vec<Action>) {
     if let Some(shutdown) = state.shutdown.clone() {
         shutdown::advance(state, &shutdown, now, actions);
         return;
     }
-    // Daemons that still run over links that are being replaced have to be killed.
+    // Kill the daemons that still use links that are being replaced.
     for role in START_ORDER {
         if let Some(why) = failures::kill_reason(state, role) {
             failures::reset_if_stable(state, role, now);

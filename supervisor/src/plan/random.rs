@@ -1,11 +1,11 @@
-//! Random sequences of events: the policy must never break a rule.
+//! A property test that checks the policy's rules against random event sequences.
 
 use super::tests::Trial;
 use super::*;
 use proptest::prelude::*;
 use std::collections::HashMap;
 
-/// What happens next.
+/// One step of a generated sequence.
 #[derive(Clone, Debug)]
 enum Step {
     Crash(usize),
@@ -43,7 +43,7 @@ fn steps() -> impl Strategy<Value = Vec<Step>> {
     })
 }
 
-/// Simulated processes: which run, and which of them were killed.
+/// A model of which processes are running and which of them have been killed.
 #[derive(Default)]
 struct Processes {
     running: HashMap<usize, bool>,
@@ -57,17 +57,17 @@ impl Processes {
     /// Performs the policy's actions, and checks that each is allowed.
     fn perform(&mut self, actions: &[Action]) -> Result<(), TestCaseError> {
         for action in actions {
-            prop_assert!(self.finished.is_none(), "after the end: {action:?}");
+            prop_assert!(self.finished.is_none(), "action after the node exited: {action:?}");
             match *action {
                 Action::Spawn(role) => {
                     prop_assert!(!self.stopped, "started {role:?} after a stop");
-                    prop_assert!(!self.has_disk_fault, "STO-FAULT: started {role:?}");
+                    prop_assert!(!self.has_disk_fault, "STO-FAULT: started {role:?} after a disk fault");
                     let old = self.running.insert(index_of(role), false);
-                    prop_assert!(old.is_none(), "RING-8: {role:?} runs already");
+                    prop_assert!(old.is_none(), "RING-8: {role:?} is already running");
                 }
                 Action::Kill(role, _) => {
                     let killed = self.running.get_mut(&index_of(role));
-                    prop_assert!(killed.is_some(), "killed {role:?}, which does not run");
+                    prop_assert!(killed.is_some(), "killed {role:?}, which is not running");
                     *killed.unwrap() = true;
                 }
                 Action::Terminate(role) | Action::HandOver(role) => {
@@ -83,9 +83,9 @@ impl Processes {
                     self.finished = Some(code);
                     let said = code == ExitCode::DiskFault;
                     prop_assert_eq!(said, self.has_disk_fault, "STO-FAULT");
-                    // Only a process that SIGKILL has not ended in time may be left.
+                    // Only processes that did not exit in time after SIGKILL may remain.
                     let healthy = self.running.values().any(|killed| !killed);
-                    prop_assert!(!healthy, "left {:?}", self.running);
+                    prop_assert!(!healthy, "processes were left running: {:?}", self.running);
                 }
             }
         }
@@ -128,7 +128,8 @@ proptest! {
             let actions = trial.event(event);
             processes.perform(&actions)?;
         }
-        // From here on nothing fails any more: killed processes exit, time passes. Either all three run, or the node has ended.
+        // Stop injecting failures, let killed processes exit, and advance time. Eventually all three daemons must be
+        // running, or the node must have exited.
         for _ in 0..40 {
             if processes.finished.is_some() {
                 break;
@@ -144,6 +145,6 @@ proptest! {
             processes.perform(&actions)?;
         }
         prop_assert!(processes.finished.is_some() || processes.running.len() == 3, "stuck: {:?}", trial.state);
-        prop_assert!(!processes.stopped || processes.finished.is_some(), "a stop does not end");
+        prop_assert!(!processes.stopped || processes.finished.is_some(), "the shutdown did not finish");
     }
 }

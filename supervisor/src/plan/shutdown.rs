@@ -1,50 +1,53 @@
-//! Shutdown of the node. consensusd hands its leaderships over while gatewayd still carries its messages, and gatewayd serves
-//! until load balancers have seen that the node stops. Then gatewayd ends, so that no new requests come in, then consensusd, then
-//! storaged.
+//! The shutdown sequence of a node.
+//!
+//! In the *handover* phase, consensusd transfers its leaderships while gatewayd still carries its messages, and
+//! gatewayd keeps serving until load balancers have noticed the shutdown. Then gatewayd stops, so that no new requests
+//! arrive, followed by consensusd and storaged.
 
 use super::{Action, KillReason, Millis, Phase, START_ORDER, State, index_of, kill};
 use mareedb_ipc::{ExitCode, Role};
 
-/// A process that survives SIGKILL for so long hangs in the kernel; the node ends without it (it dies with its supervisor).
+/// Time after SIGKILL at which a process is considered stuck in the kernel. The node then exits without waiting for it,
+/// and the process dies with its supervisor.
 pub(super) const UNKILLABLE_MS: Millis = 3000;
 
-/// The order of a graceful stop, and the part of the stop limit (in tenths) after which each is killed. Time that one does not
-/// use is left for the next.
+/// The order of a graceful stop, with each daemon's deadline in tenths of the stop timeout. Unused time carries over to
+/// the next daemon.
 const STOP_ORDER: [(Role, u64); 3] = [(Role::Gateway, 4), (Role::Consensus, 7), (Role::Storage, 10)];
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Shutdown {
     code: ExitCode,
     since: Millis,
-    /// An operator requested the stop: a second request kills all daemons at once.
+    /// Whether an operator has requested a stop. A second request kills all daemons immediately.
     requested: bool,
-    /// Daemons that still hand over, each with its deadline. No daemon is stopped before all are done.
+    /// The daemons whose handover is in progress, with their deadlines. No daemon is stopped until all have finished.
     handing_over: Vec<(Role, Millis)>,
-    /// The first daemon was sent SIGTERM.
+    /// Whether SIGTERM has been sent to the first daemon.
     stopping: bool,
     finished: bool,
 }
 
 impl Shutdown {
-    /// Whether daemons still hand over, so that none is stopped yet.
+    /// Returns whether a handover is in progress, in which case no daemon has been stopped yet.
     pub(super) fn is_handing_over(&self) -> bool {
         !self.handing_over.is_empty()
     }
 
-    /// When the first daemon has to be done with handing over.
+    /// Returns the earliest handover deadline.
     pub(super) fn next_deadline(&self) -> Option<Millis> {
         self.handing_over.iter().map(|(_, until)| *until).min()
     }
 }
 
-/// The daemon has handed over everything.
+/// Records that a daemon has completed its handover.
 pub(super) fn handed_over(state: &mut State, daemon: Role) {
     if let Some(shutdown) = &mut state.shutdown {
         shutdown.handing_over.retain(|(role, _)| *role != daemon);
     }
 }
 
-/// The daemon serves only now, during the shutdown: leaderships that it resumes have to be handed over as well.
+/// Handles a daemon that starts serving during shutdown. Any leaderships that it resumes must also be transferred.
 pub(super) fn started_serving(state: &mut State, daemon: Role, now: Millis, actions: &mut Vec<Action>) {
     let until = now + state.policy.stop_limit_ms / 10;
     if let Some(shutdown) = &mut state.shutdown
@@ -56,7 +59,7 @@ pub(super) fn started_serving(state: &mut State, daemon: Role, now: Millis, acti
     }
 }
 
-/// Begins the shutdown with this exit code; one that has begun keeps its code.
+/// Starts the shutdown with the given exit code. A shutdown that is already in progress keeps its code.
 pub(super) fn begin(state: &mut State, code: ExitCode, now: Millis) -> &mut Shutdown {
     state.renewals.clear();
     state.shutdown.get_or_insert(Shutdown {
@@ -69,12 +72,12 @@ pub(super) fn begin(state: &mut State, code: ExitCode, now: Millis) -> &mut Shut
     })
 }
 
-/// Begins the shutdown, or replaces the exit code of one that has begun.
+/// Starts the shutdown, or overrides the exit code of a shutdown that is already in progress.
 pub(super) fn begin_with(state: &mut State, code: ExitCode, now: Millis) {
     begin(state, code, now).code = code;
 }
 
-/// An operator requests the stop. The second request kills all daemons.
+/// Handles an operator's stop request. A second request kills all daemons.
 pub(super) fn request(state: &mut State, now: Millis, actions: &mut Vec<Action>) {
     let first = state.shutdown.is_none();
     let (hand_over_ms, drain_ms) = (state.policy.stop_limit_ms / 10, state.policy.drain_ms);
@@ -99,7 +102,7 @@ pub(super) fn request(state: &mut State, now: Millis, actions: &mut Vec<Action>)
     }
 }
 
-/// Takes the next steps of the shutdown that are due.
+/// Performs the shutdown steps that are due.
 pub(super) fn advance(state: &mut State, shutdown: &Shutdown, now: Millis, actions: &mut Vec<Action>) {
     if shutdown.finished {
         return;
@@ -109,7 +112,8 @@ pub(super) fn advance(state: &mut State, shutdown: &Shutdown, now: Millis, actio
     if let Some(shutdown) = &mut state.shutdown
         && !shutdown.stopping
     {
-        // gatewayd needs both others, or it would take requests that nobody answers.
+        // gatewayd drains only while both other daemons are up. Otherwise it would accept requests that cannot be
+        // served.
         let can_hand_over = |role| up[index_of(role)] && (role != Role::Gateway || up == [true; 3]);
         shutdown.handing_over.retain(|(role, until)| can_hand_over(*role) && now < *until);
         if shutdown.is_handing_over() {
@@ -117,7 +121,7 @@ pub(super) fn advance(state: &mut State, shutdown: &Shutdown, now: Millis, actio
         }
         shutdown.stopping = true;
         if has_drain_time {
-            // Draining does not count against the stop limit.
+            // Draining does not count against the stop timeout.
             shutdown.since = now;
         }
     }
@@ -137,7 +141,7 @@ pub(super) fn advance(state: &mut State, shutdown: &Shutdown, now: Millis, actio
                 return;
             }
             Phase::Killed { since } if now < since + UNKILLABLE_MS => return,
-            // Given up: it counts as gone from here on, so that nothing waits for it again.
+            // Abandon the process and treat it as down, so that the shutdown does not wait for it again.
             Phase::Killed { .. } => state.daemon(role).phase = Phase::Down { due: now },
         }
     }

@@ -1,4 +1,4 @@
-//! The system calls of each daemon, as seccomp filters.
+//! Seccomp filters that restrict the system calls of each daemon.
 
 use mareedb_ipc::Role;
 use nix::libc;
@@ -9,7 +9,7 @@ use seccompiler::{
 use std::collections::BTreeMap;
 use std::error::Error;
 
-/// With this variable a call that is in no list kills the daemon. It is for tests of the lists.
+/// If this environment variable is set, an unlisted system call kills the daemon. Tests use it to check the allowlists.
 const STRICT: &str = "MAREEDB_SANDBOX_STRICT";
 
 const ALL: &[i64] = &[
@@ -120,7 +120,8 @@ const GATEWAY: &[i64] = &[
     libc::SYS_geteuid,
 ];
 
-/// Calls that newer processors have only in another form: of all daemons, and of storaged.
+/// Legacy system calls that newer architectures provide only in another form. The first list is for all daemons, and
+/// the second for storaged.
 #[cfg(target_arch = "x86_64")]
 const OLD: [&[i64]; 2] = [
     &[
@@ -130,7 +131,7 @@ const OLD: [&[i64]; 2] = [
         libc::SYS_open,
         libc::SYS_access,
         libc::SYS_stat,
-        // For realpath, up to glibc 2.32.
+        // `realpath` uses this up to glibc 2.32.
         libc::SYS_lstat,
     ],
     &[libc::SYS_mkdir, libc::SYS_rename, libc::SYS_unlink, libc::SYS_rmdir],
@@ -138,7 +139,7 @@ const OLD: [&[i64]; 2] = [
 #[cfg(not(target_arch = "x86_64"))]
 const OLD: [&[i64]; 2] = [&[], &[]];
 
-/// What only an intruder does.
+/// System calls that only a compromised daemon would make. They kill the process.
 const DEADLY: &[i64] = &[
     libc::SYS_execve,
     libc::SYS_execveat,
@@ -152,7 +153,7 @@ const DEADLY: &[i64] = &[
     libc::SYS_setns,
 ];
 
-/// Calls, each with the arguments that it may have; none: any.
+/// Maps system calls to rules for their arguments. An empty list matches any arguments.
 type Rules = BTreeMap<i64, Vec<SeccompRule>>;
 
 fn argument(at: u8, is: SeccompCmpOp, value: u64) -> Result<SeccompRule, Box<dyn Error>> {
@@ -175,7 +176,8 @@ fn allowed(role: Role) -> Result<Rules, Box<dyn Error>> {
         Role::Gateway => any_arguments(&[ALL, OLD[0], GATEWAY]),
         _ => any_arguments(&[ALL, OLD[0]]),
     };
-    // BOX-2: threads, and no processes. The flags of clone3 are out of a filter's reach; glibc does without it.
+    // BOX-2: Allow new threads but not new processes. A filter cannot inspect the flags of `clone3`, but glibc works
+    // without that call.
     let thread = u64::try_from(libc::CLONE_THREAD)?;
     rules.extend([
         (libc::SYS_clone, vec![argument(0, SeccompCmpOp::MaskedEq(thread), thread)?]),
@@ -198,23 +200,24 @@ fn program(rules: Rules, otherwise: SeccompAction, then: SeccompAction) -> Resul
     Ok(SeccompFilter::new(rules, otherwise, then, processor)?.try_into()?)
 }
 
-/// Whether this process can install a filter.
+/// Returns whether this process can install a seccomp filter.
 pub(super) fn has_seccomp() -> bool {
     let action = libc::SECCOMP_RET_KILL_PROCESS;
-    // SAFETY: the call only reads the number.
+    // SAFETY: The call only reads `action`.
     unsafe { libc::syscall(libc::SYS_seccomp, libc::SECCOMP_GET_ACTION_AVAIL, 0, &raw const action) == 0 }
 }
 
-/// Limits the system calls of all threads of this process, for good. Does nothing where the kernel has no seccomp.
+/// Permanently restricts the system calls of all threads in this process. Does nothing if the kernel does not support
+/// seccomp.
 pub fn filter_calls(role: Role) -> Result<(), Box<dyn Error>> {
     if !has_seccomp() {
         return Ok(());
     }
-    // BOX-2
+    // BOX-2: Only gatewayd may call `socket`.
     let sockets: &[i64] = if role == Role::Gateway { &[] } else { &[libc::SYS_socket] };
     let deadly = program(any_arguments(&[DEADLY, sockets]), SeccompAction::Allow, SeccompAction::KillProcess)?;
     let mut allowed = allowed(role)?;
-    // SEC-15: as on an older kernel, so that a newer C library falls back to the call that it made before.
+    // SEC-15: Return ENOSYS as an older kernel would, so that a newer C library falls back to an older system call.
     let unknown = SeccompAction::Errno(libc::ENOSYS.cast_unsigned());
     apply_filter_all_threads(&deadly)?;
     let mut otherwise = unknown.clone();

@@ -1,7 +1,9 @@
-//! The sandbox of each daemon (docs/sandbox.md). It needs no privileges, and takes what the kernel has.
+//! The daemons' sandboxes (see docs/sandbox.md). They need no privileges and use whichever features the kernel
+//! supports.
 //!
-//! Landlock and the loss of privileges bind one thread and those that it makes. So the supervisor applies them between fork and exec, before
-//! the allocator has a thread. The daemon itself installs the filter of system calls, since that forbids exec.
+//! Landlock and dropped privileges affect only the calling thread and its descendants. The supervisor therefore applies
+//! them between fork and exec, before the allocator starts its thread. The daemon installs the seccomp filter itself,
+//! because the filter forbids exec.
 
 mod calls;
 mod paths;
@@ -16,12 +18,13 @@ use std::io;
 use std::os::fd::{AsRawFd, BorrowedFd, OwnedFd};
 use std::path::PathBuf;
 
-/// What a node that runs as root needs for a data directory of another user, and for io_uring: CAP_DAC_OVERRIDE, CAP_FOWNER, CAP_IPC_LOCK.
+/// The capabilities that storaged needs when it runs as root, for io_uring and for a data directory owned by another
+/// user: CAP_DAC_OVERRIDE, CAP_FOWNER and CAP_IPC_LOCK.
 const STORAGE_CAPABILITIES: u32 = 1 << 1 | 1 << 3 | 1 << 14;
 /// `_LINUX_CAPABILITY_VERSION_3`
 const CAPABILITY_VERSION: u32 = 0x2008_0522;
 
-/// What the sandboxes of a node are made from.
+/// The settings from which a node's sandboxes are built.
 pub struct Sandboxes {
     data_dir: PathBuf,
     reads: Vec<PathBuf>,
@@ -29,13 +32,13 @@ pub struct Sandboxes {
 
 /// The part of one daemon's sandbox that is entered before exec.
 pub struct Sandbox {
-    /// `None`: the kernel has no Landlock.
+    /// The Landlock ruleset, or `None` if Landlock is unavailable.
     ruleset: Option<OwnedFd>,
-    /// The capabilities that stay, if the supervisor has them.
+    /// The capabilities to retain, if the supervisor has them.
     capabilities: u32,
 }
 
-/// What this kernel gives.
+/// Returns whether sandboxing is enabled and which features the kernel supports.
 pub fn status(config: &Config) -> SandboxStatus {
     SandboxStatus {
         is_on: config.server.sandbox,
@@ -45,7 +48,7 @@ pub fn status(config: &Config) -> SandboxStatus {
 }
 
 impl Sandboxes {
-    /// `None`: they are switched off.
+    /// Returns the sandbox settings, or `None` if sandboxing is disabled.
     pub fn of(config: &Config) -> Option<Sandboxes> {
         let server = &config.server;
         server.sandbox.then(|| Sandboxes {
@@ -54,7 +57,8 @@ impl Sandboxes {
         })
     }
 
-    /// Makes the sandbox for a start of a daemon. Paths are looked up each time: an update of the system may have replaced them.
+    /// Builds the sandbox for one start of a daemon. Paths are resolved every time, because a system update may have
+    /// replaced them.
     pub fn prepare(&self, role: Role, executable: BorrowedFd<'_>) -> io::Result<Sandbox> {
         Ok(Sandbox {
             ruleset: paths::ruleset(self, role, executable)?,
@@ -64,23 +68,24 @@ impl Sandboxes {
 }
 
 impl Sandbox {
-    /// BOX-1: enters it. Makes only system calls, so that it can be called between fork and exec.
+    /// Enters the sandbox (BOX-1). This makes only system calls, so it is safe between fork and exec.
     pub fn enter(&self) -> nix::Result<()> {
         nix::sys::prctl::set_no_new_privs()?;
         let header = [CAPABILITY_VERSION, 0];
-        // Effective, permitted and inheritable: of the first 32 capabilities, and of the others.
+        // These are the effective, permitted and inheritable sets of the first 32 capabilities, followed by those of
+        // the rest.
         let mut sets = [0_u32; 6];
-        // SAFETY: both arrays have the size that this version of the calls reads and writes.
+        // SAFETY: Both arrays have the sizes that this version of the capability API requires.
         let is_known = unsafe { libc::syscall(libc::SYS_capget, header.as_ptr(), sets.as_mut_ptr()) } == 0;
-        // A unit that gives no capabilities may forbid the call.
+        // A systemd unit that grants no capabilities may forbid the call.
         if is_known && sets != [0; 6] {
             let kept = sets[1] & self.capabilities;
             let sets = [kept, kept, sets[2] & kept, 0, 0, 0];
-            // SAFETY: as above.
+            // SAFETY: Both arrays have the sizes that this version of the capability API requires.
             Errno::result(unsafe { libc::syscall(libc::SYS_capset, header.as_ptr(), sets.as_ptr()) })?;
         }
         if let Some(ruleset) = &self.ruleset {
-            // SAFETY: a system call without pointers.
+            // SAFETY: The system call takes no pointers.
             Errno::result(unsafe { libc::syscall(libc::SYS_landlock_restrict_self, ruleset.as_raw_fd(), 0) })?;
         }
         Ok(())

@@ -1,4 +1,5 @@
-//! The files and ports of each daemon, as Landlock rules. They hold for io_uring, too, which passes seccomp by.
+//! Landlock rules that restrict each daemon's access to files and ports. They also apply to io_uring, which bypasses
+//! seccomp.
 
 use super::Sandboxes;
 use landlock::{
@@ -11,26 +12,27 @@ use std::io;
 use std::os::fd::{BorrowedFd, OwnedFd};
 use std::path::{Path, PathBuf};
 
-/// The newest version of Landlock that the rules were tried with.
+/// The newest Landlock ABI with which the rules were tested.
 const ABI: ABI = ABI::V10;
-/// What all daemons read. Landlock closes the memory and descriptors of other processes in /proc.
+/// Paths that every daemon may read. Landlock still denies access to other processes' memory and descriptors in /proc.
 const SYSTEM: [&str; 4] = ["/proc", "/sys", "/etc/ld.so.cache", "/etc/ld.so.preload"];
-/// What the resolver reads. These are directories, since its files are replaced while the node runs.
+/// Paths that the DNS resolver reads. Whole directories are allowed because their files are replaced at runtime.
 const RESOLVER: [&str; 4] = ["/etc", "/run/systemd/resolve", "/run/NetworkManager", "/run/resolvconf"];
 
-/// Its files in /etc. They may be links to elsewhere, and the data may be below /etc.
+/// The resolver's files in /etc. They need their own rules because they may be symlinks, and because /etc is not
+/// allowed if it contains the data directory.
 const RESOLVER_FILES: [&str; 5] = ["hosts", "nsswitch.conf", "resolv.conf", "host.conf", "gai.conf"];
 
-/// The kernel's version of Landlock; 0: it has none.
+/// Returns the kernel's Landlock ABI version, or 0 if Landlock is unsupported.
 pub(super) fn landlock_version() -> u32 {
     /// `LANDLOCK_CREATE_RULESET_VERSION`
     const ASK: u32 = 1;
-    // SAFETY: with this flag the call reads no memory.
+    // SAFETY: With this flag, the call reads no memory.
     let version = unsafe { libc::syscall(libc::SYS_landlock_create_ruleset, std::ptr::null::<u8>(), 0, ASK) };
     u32::try_from(version).unwrap_or(0)
 }
 
-/// The directories of the libraries that this process has loaded, with the loader's. They differ between systems.
+/// Returns the directories of the loaded shared libraries and the dynamic loader, which differ between systems.
 fn libraries() -> io::Result<BTreeSet<PathBuf>> {
     let maps = std::fs::read("/proc/self/maps")?;
     let maps = String::from_utf8_lossy(&maps);
@@ -39,7 +41,7 @@ fn libraries() -> io::Result<BTreeSet<PathBuf>> {
     Ok(files.filter(is_library).filter_map(|file| Some(file.parent()?.to_owned())).collect())
 }
 
-/// The paths of a daemon, each with what it may do there.
+/// Returns the paths that a daemon may access, with the permissions for each.
 fn paths(node: &Sandboxes, role: Role) -> io::Result<Vec<(PathBuf, BitFlags<AccessFs>)>> {
     let read = AccessFs::ReadFile | AccessFs::ReadDir;
     let mut paths: Vec<_> = SYSTEM.iter().map(|path| (PathBuf::from(path), read)).collect();
@@ -52,14 +54,15 @@ fn paths(node: &Sandboxes, role: Role) -> io::Result<Vec<(PathBuf, BitFlags<Acce
         let dirs = RESOLVER.iter().map(Path::new).chain(elsewhere);
         paths.extend(dirs.map(|dir| (dir.to_owned(), read)));
     }
-    // BOX-1: a rule holds for all that is below its directory.
+    // BOX-1: Rules apply recursively, so exclude every ancestor of the data directory.
     let data_dir = std::fs::canonicalize(&node.data_dir).unwrap_or_default();
     paths.retain(|(path, _)| !data_dir.starts_with(path));
     paths.extend(node.reads.iter().map(|path| (path.clone(), read)));
     if role == Role::Storage {
         let make = AccessFs::MakeReg | AccessFs::MakeDir | AccessFs::RemoveFile | AccessFs::RemoveDir | AccessFs::Refer;
         let write = read | make | AccessFs::WriteFile | AccessFs::Truncate;
-        // The log or the state, or a part of them, may be a link to another disk. storaged makes no links.
+        // The log and state directories, or their entries, may be symlinks to another disk. storaged cannot create
+        // symlinks itself.
         let below = crate::lock::NODE_DIRS.map(|name| node.data_dir.join(name));
         let entries = below.iter().filter_map(|dir| std::fs::read_dir(dir).ok()).flatten().flatten();
         let links: Vec<PathBuf> = entries.map(|entry| entry.path()).filter(|path| path.is_symlink()).collect();
@@ -68,14 +71,15 @@ fn paths(node: &Sandboxes, role: Role) -> io::Result<Vec<(PathBuf, BitFlags<Acce
     Ok(paths)
 }
 
-/// The rules of a daemon; `None`: the kernel has no Landlock, or none that suits it.
+/// Builds a daemon's ruleset. Returns `None` if the kernel has no suitable Landlock version.
 pub(super) fn ruleset(node: &Sandboxes, role: Role, executable: BorrowedFd<'_>) -> io::Result<Option<OwnedFd>> {
-    // Version 1 allows no link into another directory: a split would copy its partition, while all writes wait.
+    // Version 1 forbids hard links across directories, so a split would have to copy its partition while blocking all
+    // writes.
     if role == Role::Storage && landlock_version() == 1 {
         return Ok(None);
     }
     let paths = paths(node, role)?;
-    // gatewayd inherits its listening sockets. Its resolver talks UDP, and to local services.
+    // gatewayd inherits its listening sockets. Its resolver uses UDP and connects to local services.
     let (files, ports) = match role {
         Role::Gateway => (AccessFs::from_all(ABI) & !AccessFs::ResolveUnix, AccessNet::BindTcp.into()),
         _ => (AccessFs::from_all(ABI), AccessNet::from_all(ABI)),
@@ -87,7 +91,7 @@ pub(super) fn ruleset(node: &Sandboxes, role: Role, executable: BorrowedFd<'_>) 
         for (path, access) in paths {
             match PathFd::new(&path) {
                 Ok(file) => ruleset = ruleset.add_rule(PathBeneath::new(file, access))?,
-                // Descriptors are short. The start is tried again.
+                // File descriptors are exhausted. The supervisor will retry the spawn.
                 Err(error) if path.exists() => return Ok(Err(io::Error::other(error))),
                 Err(_) => {}
             }

@@ -1,9 +1,11 @@
-//! A node whose daemons are controlled by tests, so that the supervisor is tested with real processes.
+//! A node with scriptable daemons, for testing the supervisor with real processes.
 //!
-//! Started without an inheritance it is the supervisor: its arguments are the file with the configuration (JSON) and limits of
-//! the restart policy as `name=value`. Started by a supervisor it is a test daemon: it reports what happens to it in datagrams to
-//! `events` in the directory MAREEDB_TEST_DIR, runs the commands in `<role>.script` at its start, and takes more from the socket
-//! `<role>` there.
+//! When started directly, this program runs as the supervisor. Its arguments are a JSON configuration file and restart
+//! policy limits as `name=value`.
+//!
+//! When started by a supervisor, it runs as a test daemon that uses the directory MAREEDB_TEST_DIR. It reports events
+//! as datagrams to the `events` socket, runs the commands in `<role>.script` at startup, and receives further commands
+//! on the `<role>` socket.
 
 use mareedb_config::Config;
 use mareedb_ipc::{Cell, CorruptLink, ExitCode, Gauge, Inheritance, Lane, Role};
@@ -23,19 +25,19 @@ fn main() -> std::process::ExitCode {
 
 fn supervise() -> ExitCode {
     let mut arguments = std::env::args().skip(1);
-    let path = arguments.next().expect("the configuration");
-    let text = std::fs::read_to_string(path).expect("the configuration");
-    let config: Config = serde_json::from_str(&text).expect("the configuration");
+    let path = arguments.next().expect("the first argument should be the configuration file");
+    let text = std::fs::read_to_string(path).expect("the configuration should be readable");
+    let config: Config = serde_json::from_str(&text).expect("the configuration should be valid");
     let mut options = Options { reload: Some(Box::new(|| Ok("debug".to_owned()))), ..Options::default() };
     for argument in arguments {
         let (name, value) = argument.split_once('=').expect("name=value");
-        let value: u64 = value.parse().expect("a number");
+        let value: u64 = value.parse().expect("the option value should be a number");
         match name {
-            "budget" => options.policy.budget = usize::try_from(value).expect("small"),
+            "budget" => options.policy.budget = usize::try_from(value).expect("the budget should fit in a usize"),
             "backoff_min_ms" => options.policy.backoff_min_ms = value,
             "backoff_max_ms" => options.policy.backoff_max_ms = value,
             "wait_limit_ms" => options.wait_limit_ms = value,
-            other => panic!("no option {other}"),
+            other => panic!("unknown option {other}"),
         }
     }
     mareedb_supervisor::run(config, options)
@@ -47,31 +49,31 @@ struct Daemon {
     dir: PathBuf,
     events: UnixDatagram,
     listener: Option<TcpListener>,
-    /// Whether it sends heartbeats and accepts connections.
+    /// Whether the daemon sends heartbeats and accepts connections.
     beats: bool,
-    /// Whether SIGTERM ends it.
+    /// Whether the daemon exits on SIGTERM.
     stops_at_sigterm: bool,
-    /// Its exit code after SIGTERM.
+    /// The exit code to use on SIGTERM.
     stops_with: u8,
 }
 
 impl Daemon {
-    /// Signals that it reports.
+    /// Returns the signals that the daemon reports to the test.
     fn signals() -> SigSet {
         [Signal::SIGTERM, Signal::SIGHUP, Signal::SIGUSR1].into_iter().collect()
     }
 
     fn attach() -> Daemon {
-        // Before it reports its start: a test may have it stopped at once.
-        Daemon::signals().thread_block().expect("blocked");
-        let mut inheritance = Inheritance::from_env().expect("started by the supervisor");
+        // Block the signals before reporting the start, because the test may stop the daemon immediately.
+        Daemon::signals().thread_block().expect("failed to block signals");
+        let mut inheritance = Inheritance::from_env().expect("the daemon should be started by the supervisor");
         let role = inheritance.role();
         let board = inheritance.board();
         board.set(Gauge::Ready, 0);
         board.put(Cell::ExitReason, &String::new());
-        let dir = PathBuf::from(std::env::var_os("MAREEDB_TEST_DIR").expect("set by the test"));
-        let events = UnixDatagram::unbound().expect("a socket");
-        events.connect(dir.join("events")).expect("the test listens");
+        let dir = PathBuf::from(std::env::var_os("MAREEDB_TEST_DIR").expect("the test should set MAREEDB_TEST_DIR"));
+        let events = UnixDatagram::unbound().expect("failed to create a socket");
+        events.connect(dir.join("events")).expect("the test should be listening");
         // The generation shows whether links were replaced.
         let generation = match role {
             Role::Storage => inheritance.receiver(Role::Consensus, Lane::Log(0)).generation(),
@@ -80,7 +82,7 @@ impl Daemon {
         };
         inheritance.ring_all_bells();
         let listener = inheritance.listeners().map(|listeners| TcpListener::from(listeners.rest));
-        let port = listener.as_ref().map_or(0, |l| l.local_addr().expect("bound").port());
+        let port = listener.as_ref().map_or(0, |l| l.local_addr().expect("the socket should be bound").port());
         let daemon = Daemon {
             inheritance,
             role,
@@ -98,19 +100,19 @@ impl Daemon {
     }
 
     fn report(&self, event: &str) {
-        // Fails if the test is gone already.
+        // The send fails if the test has already exited.
         let _ = self.events.send(event.as_bytes());
     }
 
     fn run(mut self) -> std::process::ExitCode {
         let mask = Daemon::signals();
         let flags = SfdFlags::SFD_NONBLOCK | SfdFlags::SFD_CLOEXEC;
-        let signals = SignalFd::with_flags(&mask, flags).expect("a signalfd");
+        let signals = SignalFd::with_flags(&mask, flags).expect("failed to create a signalfd");
         let path = self.dir.join(self.role.name());
-        // Left by the previous run.
+        // Remove the socket left by the previous run.
         let _ = std::fs::remove_file(&path);
-        let commands = UnixDatagram::bind(&path).expect("bound");
-        commands.set_nonblocking(true).expect("nonblocking");
+        let commands = UnixDatagram::bind(&path).expect("the socket should be bound");
+        commands.set_nonblocking(true).expect("failed to make the socket non-blocking");
         let script = self.dir.join(format!("{}.script", self.role));
         let script = std::fs::read_to_string(script).unwrap_or_else(|_| "serve".to_owned());
         for line in script.lines() {
@@ -122,8 +124,8 @@ impl Daemon {
             }
             self.sleep(&commands, &signals);
             while let Ok(Some(info)) = signals.read_signal() {
-                let number = i32::try_from(info.ssi_signo).expect("a small number");
-                let signal = Signal::try_from(number).expect("one of the mask");
+                let number = i32::try_from(info.ssi_signo).expect("the signal number should fit in an i32");
+                let signal = Signal::try_from(number).expect("the signal should be in the mask");
                 let what = match signal {
                     Signal::SIGHUP => "hup",
                     Signal::SIGUSR1 => "handover",
@@ -166,20 +168,20 @@ impl Daemon {
             "wait" => {}
             "hang" => self.beats = false,
             "ignore-sigterm" => self.stops_at_sigterm = false,
-            "stop-with" => self.stops_with = argument.parse().expect("a code"),
+            "stop-with" => self.stops_with = argument.parse().expect("the argument should be an exit code"),
             "fault" => {
-                // Now storaged would mark the data directory, which may take long.
+                // At this point, the real storaged would mark the data directory, which can be slow.
                 board.set(Gauge::DiskFault, 1);
                 self.report("fault");
             }
             "exit" => {
-                let code: i32 = argument.parse().expect("a code");
+                let code: i32 = argument.parse().expect("the argument should be an exit code");
                 board.put(Cell::ExitReason, &format!("asked to exit {code}"));
                 board.beat();
                 std::process::exit(code);
             }
             "corrupt" => {
-                // As if the other end had written the bad word.
+                // Pretend that the other end wrote an invalid word.
                 let link = mareedb_ipc::LinkId { from: Role::Consensus, to: Role::Storage, lane: Lane::Log(0) };
                 let report = CorruptLink { link, blame: Role::Consensus, what: "a test".to_owned() };
                 board.put(Cell::CorruptLink, &report);
@@ -193,11 +195,11 @@ impl Daemon {
                 let node = self.inheritance.peer_board(Role::Supervisor);
                 for role in Role::DAEMONS {
                     let status: Option<mareedb_ipc::DaemonStatus> = node.read(Cell::Daemon(role));
-                    let json = serde_json::to_string(&status).expect("plain data");
+                    let json = serde_json::to_string(&status).expect("the status should serialize");
                     self.report(&format!("status {role} {json}"));
                 }
             }
-            other => panic!("no command {other}"),
+            other => panic!("unknown command {other}"),
         }
     }
 }

@@ -1,4 +1,4 @@
-//! A supervisor with test daemons, and the events that they report.
+//! A harness that runs a supervisor with test daemons and receives their events.
 
 use mareedb_config::Config;
 use mareedb_ipc::{DaemonStatus, Role};
@@ -11,12 +11,12 @@ use std::process::{Child, Command};
 use std::time::Duration;
 use tempfile::TempDir;
 
-/// Long enough for a busy machine; tests never sleep that long.
+/// Timeout for an event, long enough for a busy machine. Passing tests never wait this long.
 const EVENT_LIMIT: Duration = Duration::from_secs(30);
 
 pub const EXECUTABLE: &str = env!("CARGO_BIN_EXE_mareedb-testnode");
 
-/// What a daemon reports when it starts.
+/// The event that a daemon reports when it starts.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Start {
     pub role: Role,
@@ -26,7 +26,7 @@ pub struct Start {
     pub has_notify_socket: bool,
 }
 
-/// How to start a node.
+/// A builder for a test node.
 pub struct Setup {
     pub dir: TempDir,
     pub config: Config,
@@ -37,15 +37,17 @@ pub struct Setup {
 
 impl Setup {
     pub fn new() -> Setup {
-        let dir = tempfile::tempdir().expect("a directory");
+        let dir = tempfile::tempdir().expect("failed to create a temporary directory");
         let mut config = Config::default();
         config.server.data_dir = dir.path().join("data").display().to_string();
         config.server.listen_addr = "127.0.0.1".to_owned();
         config.server.rest_port = 0;
-        // These daemons are stand-ins, which talk to the test over a socket. tests/system/security/sandbox.rs has the real ones.
+        // The test daemons need a socket to talk to the test. tests/system/security/sandbox.rs tests the sandbox with
+        // real daemons.
         config.server.sandbox = false;
         config.cluster.consensus_port = 0;
-        // So long that no daemon counts as hung on a busy machine; the tests of hangs set their own.
+        // Use a long timeout so that no daemon is considered hung on a busy machine. Tests of hang detection override
+        // it.
         config.server.hang_limit_ms = 20_000;
         config.ipc.log_ring_bytes = 1 << 16;
         config.ipc.client_ring_bytes = 1 << 16;
@@ -68,7 +70,7 @@ impl Setup {
 
     pub fn start(self) -> Node {
         let path = self.dir.path().join("events");
-        let events = UnixDatagram::bind(path).expect("a socket");
+        let events = UnixDatagram::bind(path).expect("failed to bind the event socket");
         events.set_read_timeout(Some(EVENT_LIMIT)).unwrap();
         let supervisor = self.supervisor();
         Node { setup: self, events, supervisor }
@@ -85,11 +87,11 @@ impl Setup {
             .env("MAREEDB_TEST_DIR", self.dir.path())
             .envs(self.variables.iter().cloned())
             .process_group(0);
-        // SAFETY: only a system call between fork and exec. A test that dies takes its node with it.
+        // SAFETY: The closure makes only one system call between fork and exec. It kills the node if the test dies.
         unsafe {
             command.pre_exec(|| Ok(nix::sys::prctl::set_pdeathsig(Signal::SIGKILL)?));
         }
-        command.spawn().expect("started")
+        command.spawn().expect("failed to spawn the supervisor")
     }
 }
 
@@ -100,20 +102,20 @@ pub struct Node {
 }
 
 impl Node {
-    /// The next event of any daemon.
+    /// Waits for the next event from any daemon.
     pub fn event(&self) -> String {
         let mut buffer = [0u8; 4096];
-        let length = self.events.recv(&mut buffer).expect("an event in time");
+        let length = self.events.recv(&mut buffer).expect("timed out waiting for an event");
         String::from_utf8_lossy(&buffer[..length]).into_owned()
     }
 
-    /// The next event, which must be the start of a daemon.
+    /// Waits for the next event, which must be the start of a daemon.
     pub fn next_start(&self) -> Start {
         let event = self.event();
         parse_start(&event).unwrap_or_else(|| panic!("expected a start, got {event}"))
     }
 
-    /// The starts of all three, in the order of [`Role::DAEMONS`].
+    /// Waits for all three daemons to start, and returns their events in the order of [`Role::DAEMONS`].
     pub fn all_started(&self) -> [Start; 3] {
         let mut starts = [self.next_start(), self.next_start(), self.next_start()];
         starts.sort_by_key(|start| start.role);
@@ -124,11 +126,11 @@ impl Node {
     pub fn command(&self, role: Role, text: &str) {
         let path = self.setup.dir.path().join(role.name());
         let socket = UnixDatagram::unbound().unwrap();
-        // The daemon reports its start before it takes commands.
+        // Retry, because the daemon reports its start before it accepts commands.
         let mut attempts = 0;
         while let Err(error) = socket.send_to(text.as_bytes(), &path) {
             attempts += 1;
-            assert!(attempts < 3000, "{role} takes no commands: {error}");
+            assert!(attempts < 3000, "{role} does not accept commands: {error}");
             std::thread::sleep(Duration::from_millis(10));
         }
     }
@@ -144,10 +146,10 @@ impl Node {
                 found = serde_json::from_str(json).unwrap();
             }
         }
-        found.expect("published")
+        found.expect("the status should be published")
     }
 
-    /// Asks until the status is as wanted: it is published a moment after the change.
+    /// Polls until the status satisfies `predicate`, because changes are published with a short delay.
     pub fn status_when(&self, from: Role, of: Role, wanted: impl Fn(&DaemonStatus) -> bool) -> DaemonStatus {
         for _ in 0..3000 {
             let status = self.status(from, of);
@@ -156,10 +158,10 @@ impl Node {
             }
             std::thread::sleep(Duration::from_millis(10));
         }
-        panic!("never: {:?}", self.status(from, of));
+        panic!("timed out waiting for the expected status: {:?}", self.status(from, of));
     }
 
-    /// Waits until the supervisor has seen all three serve.
+    /// Waits until the supervisor reports that all three daemons are serving.
     pub fn wait_until_serving(&self) {
         for _ in 0..3000 {
             self.command(Role::Storage, "ready");
@@ -169,16 +171,16 @@ impl Node {
                 other => panic!("expected readiness, got {other}"),
             }
         }
-        panic!("the node never serves");
+        panic!("timed out waiting for the node to serve");
     }
 
     pub fn signal_supervisor(&self, signal: Signal) {
         send(self.supervisor.id(), signal);
     }
 
-    /// Waits for the supervisor's end.
+    /// Waits for the supervisor to exit and returns its exit code.
     pub fn exit_code(&mut self) -> Option<i32> {
-        self.supervisor.wait().expect("our child").code()
+        self.supervisor.wait().expect("failed to wait for the supervisor").code()
     }
 }
 
@@ -191,13 +193,13 @@ impl Drop for Node {
 
 pub fn send(pid: u32, signal: Signal) {
     let pid = Pid::from_raw(i32::try_from(pid).unwrap());
-    kill(pid, signal).expect("a process of this test");
+    kill(pid, signal).expect("failed to signal the process");
 }
 
-/// The targets of all file descriptors of a process.
+/// Returns the targets of all file descriptors of a process.
 pub fn descriptors(pid: u32) -> Vec<String> {
     std::fs::read_dir(Path::new("/proc").join(pid.to_string()).join("fd"))
-        .expect("it runs")
+        .expect("the process should be running")
         .filter_map(|entry| std::fs::read_link(entry.ok()?.path()).ok())
         .map(|target| target.display().to_string())
         .collect()

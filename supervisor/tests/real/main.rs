@@ -1,4 +1,4 @@
-//! The supervisor with real processes.
+//! Tests the supervisor with real processes.
 
 mod harness;
 mod notify;

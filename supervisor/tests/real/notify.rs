@@ -1,4 +1,4 @@
-//! Tests of systemd's notification protocol, with a socket in systemd's place.
+//! Tests systemd's notification protocol against a mock socket.
 
 use crate::harness::{Setup, descriptors, send};
 use mareedb_ipc::Role;
@@ -17,16 +17,17 @@ impl Manager {
         Manager(socket)
     }
 
-    /// Receives until a message fits; fails when `forbidden` comes first.
+    /// Receives messages until one satisfies `predicate`. Panics if a message that starts with `forbidden` arrives
+    /// first.
     fn until(&self, wanted: impl Fn(&str) -> bool, forbidden: &str) -> String {
         loop {
             let mut buffer = [0u8; 4096];
-            let length = self.0.recv(&mut buffer).expect("a message in time");
+            let length = self.0.recv(&mut buffer).expect("timed out waiting for a message");
             let text = String::from_utf8_lossy(&buffer[..length]).into_owned();
             if wanted(&text) {
                 return text;
             }
-            assert!(!text.starts_with(forbidden), "too early: {text}");
+            assert!(!text.starts_with(forbidden), "message arrived too early: {text}");
         }
     }
 }
@@ -46,7 +47,7 @@ fn systemd_hears_ready_only_when_all_serve_then_watchdog_reload_and_stop() {
     }
     let waiting = "STATUS=waiting for gatewayd to serve";
     manager.until(|text| text == waiting, "READY");
-    // The watchdog is fed before the node serves, too.
+    // Watchdog notifications are sent even before the node is serving.
     manager.until(|text| text == "WATCHDOG=1", "READY");
     node.command(Role::Gateway, "serve");
     manager.until(|text| text == "STATUS=serving", "READY");
@@ -69,11 +70,11 @@ fn systemd_hears_ready_only_when_all_serve_then_watchdog_reload_and_stop() {
     assert_eq!(node.exit_code(), Some(0));
 }
 
-/// Sets how many descriptors a process may have, and returns how many it might.
+/// Sets the file descriptor limit of a process and returns the previous limit.
 fn limit_descriptors(pid: u32, most: u64) -> u64 {
     let pid = i32::try_from(pid).unwrap();
     let mut before = libc::rlimit { rlim_cur: 0, rlim_max: 0 };
-    // SAFETY: the kernel reads one rlimit and writes one; the process is our child, which is not reaped.
+    // SAFETY: Each pointer is null or refers to a valid `rlimit`. The process is a child that has not been reaped.
     let failed = unsafe {
         let none = std::ptr::null();
         let read = libc::prlimit(pid, libc::RLIMIT_NOFILE, none, &raw mut before);
@@ -87,7 +88,7 @@ fn limit_descriptors(pid: u32, most: u64) -> u64 {
 
 #[test]
 fn a_supervisor_without_descriptors_says_so_and_starts_the_daemon_once_it_has_some() {
-    // If a failed start counted as a death, it would use up this budget at once.
+    // If failed spawns counted as crashes, they would exhaust this budget immediately.
     let mut setup = Setup::new().option("budget=2").option("backoff_max_ms=50");
     let path = setup.dir.path().join("manager");
     let manager = Manager::bind(&path);
@@ -102,7 +103,7 @@ fn a_supervisor_without_descriptors_says_so_and_starts_the_daemon_once_it_has_so
     let short = "STATUS=cannot start storaged yet: Too many open files";
     manager.until(|text| text.starts_with(short), "STOPPING");
     limit_descriptors(supervisor, before);
-    // The next event: nobody else was started anew.
+    // This is the very next event, so no other daemon was restarted.
     assert_eq!(node.next_start().role, Role::Storage);
     manager.until(|text| text.starts_with("STATUS=serving"), "STOPPING");
 }

@@ -1,4 +1,4 @@
-//! Tests of restarts.
+//! Tests daemon restarts.
 
 use crate::harness::{Setup, descriptors, send};
 use mareedb_ipc::{DaemonState, ExitCode, Role};
@@ -16,12 +16,12 @@ fn a_killed_daemon_is_restarted_alone_and_its_end_is_shown() {
         let start = node.next_start();
         assert_eq!(start.role, role);
         assert_ne!(start.pid, before[index].pid);
-        assert_eq!(start.generation, before[index].generation, "links stay");
+        assert_eq!(start.generation, before[index].generation, "the links must not be replaced");
         let witness = Role::DAEMONS[(index + 1) % 3];
         let status = node.status_when(witness, role, |s| s.pid == start.pid);
         assert_eq!(status.state, DaemonState::Running);
         assert_eq!((status.restarts, status.starts), (1, 2));
-        let exit = status.last_exit.expect("it ended");
+        let exit = status.last_exit.expect("the exit should be recorded");
         assert_eq!(exit.signal, Some(9));
         assert!(exit.reason.contains("SIGKILL"), "{}", exit.reason);
     }
@@ -32,13 +32,13 @@ fn a_real_time_signal_ends_one_daemon_alone() {
     let node = Setup::new().start();
     let [_, storage, _] = node.all_started();
     let pid = i32::try_from(storage.pid).unwrap();
-    // SAFETY: a plain system call without pointers; the process is alive, so the pid names it.
+    // SAFETY: The system call takes no pointers. The process is alive, so its pid has not been reused.
     let failed = unsafe { libc::kill(pid, libc::SIGRTMIN() + 3) };
     assert_eq!(failed, 0);
     let start = node.next_start();
     assert_eq!(start.role, Role::Storage);
     let status = node.status_when(Role::Gateway, Role::Storage, |s| s.pid == start.pid);
-    let exit = status.last_exit.expect("it ended");
+    let exit = status.last_exit.expect("the exit should be recorded");
     assert_eq!(exit.signal, Some(libc::SIGRTMIN() + 3));
     assert!(exit.reason.contains("(SIGRTMIN+3)"), "{}", exit.reason);
 }
@@ -50,7 +50,7 @@ fn exit_reason_and_code_are_kept() {
     node.command(Role::Consensus, "exit 70");
     let start = node.next_start();
     let status = node.status_when(Role::Gateway, Role::Consensus, |s| s.pid == start.pid);
-    let exit = status.last_exit.expect("it ended");
+    let exit = status.last_exit.expect("the exit should be recorded");
     assert_eq!(exit.code, Some(70));
     assert!(exit.reason.contains("asked to exit 70"), "{}", exit.reason);
     assert!(exit.reason.contains(ExitCode::Internal.meaning()), "{}", exit.reason);
@@ -62,21 +62,21 @@ fn a_daemon_without_heartbeats_is_killed_and_restarted() {
     setup.config.server.hang_limit_ms = 1000;
     let node = setup.start();
     let before = node.all_started();
-    // Stopped by the kernel, and running without a heartbeat: both are hangs. Before they serve they would have the time that recovery
-    // may take.
+    // Both a stopped process and a running process without heartbeats count as hung. Wait until the daemons are
+    // serving, because the longer recovery timeout applies before that.
     node.wait_until_serving();
     send(before[1].pid, Signal::SIGSTOP);
     let start = node.next_start();
     assert_eq!(start.role, Role::Storage);
     let status = node.status_when(Role::Gateway, Role::Storage, |s| s.pid == start.pid);
-    let exit = status.last_exit.expect("it was killed");
+    let exit = status.last_exit.expect("the exit should be recorded");
     assert_eq!(exit.signal, Some(9));
     assert!(exit.reason.contains("no heartbeat"), "{}", exit.reason);
     node.command(Role::Consensus, "hang");
     assert_eq!(node.next_start().role, Role::Consensus);
 }
 
-/// A virtual machine that is paused, a laptop that sleeps: everybody stops, the clock goes on.
+/// Simulates a paused virtual machine or a suspended laptop, where all processes stop while the clock advances.
 #[test]
 fn a_pause_of_the_whole_node_kills_nobody() {
     let mut setup = Setup::new();
@@ -88,7 +88,7 @@ fn a_pause_of_the_whole_node_kills_nobody() {
     for start in &before {
         send(start.pid, Signal::SIGSTOP);
     }
-    // The length of the pause is what is tested.
+    // The pause must be longer than the hang timeout.
     std::thread::sleep(std::time::Duration::from_millis(3000));
     node.signal_supervisor(Signal::SIGCONT);
     for start in &before {
@@ -111,10 +111,10 @@ fn a_corrupt_link_restarts_both_ends_over_new_memory() {
     assert_eq!(after.each_ref().map(|s| s.role), [Role::Consensus, Role::Storage]);
     assert_ne!(after[0].generation, consensus.generation);
     assert_ne!(after[1].generation, storage.generation);
-    assert_eq!(after[0].generation, after[1].generation, "one link");
+    assert_eq!(after[0].generation, after[1].generation, "both ends must share the same link");
     let status = node.status_when(Role::Gateway, Role::Storage, |s| s.pid == after[1].pid);
     let code = i32::from(ExitCode::LinkCorrupt.code());
-    assert_eq!(status.last_exit.expect("it ended").code, Some(code));
+    assert_eq!(status.last_exit.expect("the exit should be recorded").code, Some(code));
 }
 
 #[test]
@@ -127,7 +127,8 @@ fn a_crash_loop_escalates_and_then_ends_the_node_with_its_own_code() {
         .start();
     let mut starts = Vec::new();
     let mut terminated = Vec::new();
-    // Four deaths, all three afresh over new links, four more deaths, then the others are stopped.
+    // Expect four crashes, a restart of all daemons with new links, four more crashes, and then the shutdown of the
+    // other daemons.
     while terminated.len() < 2 {
         let event = node.event();
         let words: Vec<_> = event.split(' ').map(str::to_owned).collect();
@@ -143,7 +144,7 @@ fn a_crash_loop_escalates_and_then_ends_the_node_with_its_own_code() {
     let mut generations: Vec<_> =
         starts.iter().filter(|(role, _)| role == "gatewayd").map(|(_, generation)| generation).collect();
     generations.dedup();
-    assert_eq!(generations.len(), 2, "the escalation replaced the links");
+    assert_eq!(generations.len(), 2, "the escalation must replace the links");
     assert_eq!(terminated, ["consensusd", "storaged"]);
     let code = i32::from(ExitCode::CrashLoop.code());
     assert_eq!(node.exit_code(), Some(code));
@@ -156,7 +157,8 @@ fn damage_that_is_found_twice_ends_the_node_with_the_daemons_code() {
     assert_eq!(node.exit_code(), Some(code));
 }
 
-/// STO-FAULT: whatever ends it after its report, here while it marks the data directory on a failing disk.
+/// STO-FAULT: A reported fault counts regardless of how the daemon exits. Here it is killed while it would be marking
+/// the data directory on a failing disk.
 #[test]
 fn a_daemon_that_is_killed_after_a_disk_fault_is_not_started_again() {
     let mut node = Setup::new().start();
@@ -178,18 +180,18 @@ fn no_connection_is_refused_while_the_gateway_is_down() {
     let node = Setup::new().option("backoff_min_ms=1500").option("backoff_max_ms=1500").start();
     let [.., first] = node.all_started();
     node.status_when(Role::Storage, Role::Gateway, |s| s.state == DaemonState::Running);
-    // The first restart is immediate; the second one, after so short a run, is not.
+    // The first restart is immediate, but the second is delayed because the run was short.
     node.command(Role::Gateway, "exit 1");
     let second = node.next_start();
     assert_eq!(second.role, Role::Gateway);
     node.command(Role::Gateway, "exit 1");
     node.status_when(Role::Storage, Role::Gateway, |s| s.pid == 0 && s.state == DaemonState::Restarting);
     let streams: Vec<_> =
-        (0..50).map(|_| TcpStream::connect(("127.0.0.1", first.port)).expect("SUP-1: queued")).collect();
+        (0..50).map(|_| TcpStream::connect(("127.0.0.1", first.port)).expect("SUP-1: the connection should be queued")).collect();
     let third = node.next_start();
     for stream in streams {
         let mut line = String::new();
-        BufReader::new(stream).read_line(&mut line).expect("served");
+        BufReader::new(stream).read_line(&mut line).expect("the connection should be served");
         assert_eq!(line.trim(), third.pid.to_string());
     }
 }
@@ -209,7 +211,7 @@ fn each_daemon_holds_only_what_is_its_own() {
     }
 }
 
-/// `socket:[inode]` of the socket that listens on a port of 127.0.0.1.
+/// Returns `socket:[inode]` for the socket that listens on `port` of 127.0.0.1.
 fn listening_inode(port: u16) -> String {
     let table = std::fs::read_to_string("/proc/net/tcp").unwrap();
     let local = format!("0100007F:{port:04X}");
@@ -218,6 +220,6 @@ fn listening_inode(port: u16) -> String {
         .map(|line| line.split_whitespace().collect::<Vec<_>>())
         .find(|fields| fields.get(1) == Some(&local.as_str()) && fields[3] == "0A")
         .map(|fields| fields[9].to_owned())
-        .expect("it listens");
+        .expect("a socket should be listening on the port");
     format!("socket:[{inode}]")
 }

@@ -1,4 +1,4 @@
-//! Tests of starts: beside another node, right after a kill, and after an upgrade.
+//! Tests startup alongside another node, immediately after a kill, and after an upgrade.
 
 use crate::harness::{EXECUTABLE, Setup, send};
 use mareedb_ipc::{ExitCode, Role};
@@ -42,7 +42,7 @@ fn a_start_right_after_a_kill_gets_directory_and_ports() {
     }
 }
 
-/// An upgrade replaces the executable while the node runs: daemons are restarted with the version of their supervisor.
+/// If an upgrade replaces the executable while the node runs, restarted daemons still have their supervisor's version.
 #[test]
 fn a_replaced_executable_does_not_mix_versions() {
     let mut setup = Setup::new();

@@ -1,4 +1,4 @@
-//! Tests of how the node stops.
+//! Tests node shutdown.
 
 use crate::harness::{Node, Setup, send};
 use mareedb_ipc::{ExitCode, Role};
@@ -7,7 +7,7 @@ use nix::sys::signal::{Signal, killpg};
 use nix::unistd::Pid;
 use std::os::fd::{AsFd, FromRawFd, OwnedFd};
 
-/// Both are asked at once, and may report it in either order.
+/// Asserts that consensusd and gatewayd receive a handover request. They may report it in either order.
 fn assert_asked_to_hand_over(node: &Node) {
     let mut asked = [node.event(), node.event()];
     asked.sort();
@@ -46,7 +46,7 @@ fn a_disk_fault_in_the_last_flush_is_the_nodes_exit_code() {
     assert_eq!(node.exit_code(), Some(code));
 }
 
-/// What a terminal does at Ctrl-C: SIGINT to the whole foreground process group.
+/// On Ctrl-C, a terminal sends SIGINT to the whole foreground process group.
 #[test]
 fn ctrl_c_reaches_the_supervisor_alone() {
     let mut node = Setup::new().start();
@@ -66,7 +66,7 @@ fn a_daemon_that_does_not_stop_is_killed_after_its_share() {
     node.all_started();
     node.wait_until_serving();
     node.signal_supervisor(Signal::SIGTERM);
-    // It gets SIGTERM, too, and ignores it.
+    // gatewayd also receives SIGTERM, but ignores it.
     assert_terminated_in_order(&node);
     assert_eq!(node.exit_code(), Some(0));
 }
@@ -74,7 +74,7 @@ fn a_daemon_that_does_not_stop_is_killed_after_its_share() {
 #[test]
 fn asking_twice_does_not_wait() {
     let mut setup = Setup::new().script(Role::Gateway, "ignore-sigterm\nserve");
-    // So long that the test would fail if the stop waited for this limit.
+    // The timeout is so long that the test would fail if the shutdown waited for it.
     setup.config.server.stop_limit_ms = 3_600_000;
     let mut node = setup.start();
     node.all_started();
@@ -86,7 +86,7 @@ fn asking_twice_does_not_wait() {
     assert_eq!(node.exit_code(), Some(0));
 }
 
-/// SUP-2: a daemon never outlives its supervisor, not even one that is stopped.
+/// SUP-2: A daemon never outlives its supervisor, even if it is suspended by SIGSTOP.
 #[test]
 fn daemons_die_with_their_supervisor() {
     let mut node = Setup::new().start();
@@ -103,10 +103,10 @@ fn daemons_die_with_their_supervisor() {
 }
 
 fn pidfd(pid: u32) -> OwnedFd {
-    // SAFETY: a plain system call without pointers; the process is alive, so the pid names it.
+    // SAFETY: The system call takes no pointers. The process is alive, so its pid has not been reused.
     let fd = unsafe { nix::libc::syscall(nix::libc::SYS_pidfd_open, pid, 0u32) };
     let fd = i32::try_from(fd).unwrap();
     assert!(fd >= 0, "{}", std::io::Error::last_os_error());
-    // SAFETY: the kernel has just returned it.
+    // SAFETY: The kernel has just returned this descriptor, so it has no other owner.
     unsafe { OwnedFd::from_raw_fd(fd) }
 }

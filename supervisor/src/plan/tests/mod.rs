@@ -1,4 +1,4 @@
-//! Tests of the policy, rule by rule.
+//! Tests for each rule of the restart policy.
 
 mod stopping;
 
@@ -35,10 +35,10 @@ impl Trial {
         matches!(self.state.daemons[index_of(role)].phase, Phase::Down { due } if due > self.now)
     }
 
-    /// Lets time pass until the policy asks for a tick.
+    /// Advances time to the policy's next deadline and delivers a tick.
     fn wait(&mut self) -> (Millis, Vec<Action>) {
         let before = self.now;
-        self.now = self.state.wake_at().expect("something is due").max(before);
+        self.now = self.state.wake_at().expect("a wake-up should be scheduled").max(before);
         let actions = self.event(Event::Tick);
         (self.now - before, actions)
     }
@@ -156,7 +156,7 @@ fn both_ends_may_report_the_same_link() {
     let mut trial = Trial::started();
     let cause = ExitCause::CorruptLink { blamed: C, other: S };
     trial.event(Event::Exited(S, cause));
-    // consensusd was to be killed, but had already ended by itself with the same finding.
+    // Before the kill took effect, consensusd exited on its own and reported the same corruption.
     let actions = trial.event(Event::Exited(C, cause));
     assert_eq!(actions[0], Action::RenewLinks(C, S));
     assert_eq!(actions.iter().filter(|a| matches!(a, Action::RenewLinks(..))).count(), 1);
@@ -208,13 +208,13 @@ fn a_disk_fault_ends_the_node_at_once() {
 #[test]
 fn a_disk_fault_counts_while_the_daemon_is_stopped_or_killed() {
     let damaged = ExitCause::NeedsOperator(ExitCode::DiskFault);
-    // In the closing flush.
+    // The fault occurs during the final flush.
     let mut trial = Trial::started();
     trial.event(Event::Stop);
     trial.crash(G);
     assert_eq!(trial.crash(C), [Action::Terminate(S)]);
     assert_eq!(trial.event(Event::Exited(S, damaged)), [Action::Finish(ExitCode::DiskFault)]);
-    // Killed while it marked the data directory on a failing disk.
+    // storaged is killed while it marks the data directory on a failing disk.
     let orders = [Event::Silent(S, 60_000), Event::Exited(C, ExitCause::CorruptAttach)];
     for order in orders {
         let mut trial = Trial::started();
@@ -223,7 +223,7 @@ fn a_disk_fault_counts_while_the_daemon_is_stopped_or_killed() {
         assert!(trial.state.is_shutting_down(), "{order:?}");
         assert!(!actions.contains(&Action::Spawn(S)), "{actions:?}");
     }
-    // A second request to stop.
+    // storaged is killed by a second stop request.
     let mut trial = Trial::started();
     trial.event(Event::Stop);
     trial.event(Event::Stop);
@@ -232,7 +232,7 @@ fn a_disk_fault_counts_while_the_daemon_is_stopped_or_killed() {
     assert_eq!(trial.crash(C), [Action::Finish(ExitCode::DiskFault)]);
 }
 
-/// STO-FAULT: systemd starts a node again that ended with 80.
+/// STO-FAULT: The exit code matters because systemd restarts a node that exits with 80.
 #[test]
 fn a_disk_fault_replaces_the_exit_code_of_a_crash_loop() {
     let mut trial = Trial::started();
@@ -253,8 +253,8 @@ fn a_disk_fault_replaces_the_exit_code_of_a_crash_loop() {
 
 #[test]
 fn a_slow_crash_loop_escalates_and_ends_the_node() {
-    // It dies 1.8 s after its start, with a back-off of 2 s: sixteen deaths in a minute. In the second case each run takes a
-    // minute, so that twenty of them are longer than the time between two escalations.
+    // In the first case, the daemon crashes after 1.8 s with a backoff of 2 s, which is only sixteen crashes per
+    // minute. In the second, each run takes a minute, so twenty runs exceed the escalation window.
     for run_ms in [1800, 61_000] {
         let mut trial = Trial::started();
         let (mut deaths, mut escalations) = (0, 0);
@@ -270,7 +270,7 @@ fn a_slow_crash_loop_escalates_and_ends_the_node() {
             if !trial.state.is_shutting_down() && !actions.contains(&Action::Spawn(G)) {
                 trial.wait();
             }
-            assert!(deaths < 100, "it goes on for ever");
+            assert!(deaths < 100, "the crash loop was not detected");
         }
         assert_eq!((deaths, escalations), (40, 1), "{run_ms}");
     }
@@ -289,7 +289,7 @@ fn time_without_heartbeats_is_no_service() {
             trial.wait();
         }
     }
-    // A daemon that had heartbeats for a second before starts from zero.
+    // One second of heartbeats before the hang resets the backoff.
     trial.serve(C, 1000 + 5000);
     trial.event(Event::Silent(C, 5000));
     assert_eq!(trial.crash(C), [Action::Spawn(C)]);
@@ -308,7 +308,7 @@ fn long_service_clears_an_exit_that_needs_an_operator() {
                 trial.event(Event::Silent(S, 1000));
                 trial.crash(S);
             }
-            // Killed because its links are replaced.
+            // The daemon is killed because its links are replaced.
             _ => {
                 trial.event(Event::Exited(C, ExitCause::CorruptAttach));
                 trial.crash(S);
@@ -330,7 +330,7 @@ fn an_exit_that_needs_an_operator_after_service_is_new() {
     }
 }
 
-/// Of a damaged table that only a merge reads: storaged serves for minutes before it meets the damage again.
+/// If only compaction reads a damaged table, storaged can serve for minutes before it encounters the damage again.
 #[test]
 fn service_does_not_clear_damage() {
     for second in [ExitCode::StateDamaged, ExitCode::LogDamaged] {
@@ -362,12 +362,12 @@ fn a_start_that_fails_is_tried_again_for_ever_and_the_others_run_on() {
     }
     assert_eq!(pauses[..7], [50, 100, 200, 400, 800, 1600, 2000]);
     assert_eq!(pauses[999], 2000);
-    // It has died once before it was short of anything.
+    // After a successful run, the backoff for failed spawns starts from the minimum again.
     trial.serve(S, 1000);
     assert_eq!(trial.crash(S), [Action::Spawn(S)]);
     assert_eq!(trial.event(Event::SpawnFailed(S)), []);
     assert_eq!(trial.wait().0, 50);
-    // A stop does not wait for it.
+    // Shutdown does not wait for a daemon that cannot be spawned.
     trial.event(Event::SpawnFailed(S));
     assert_eq!(trial.event(Event::Stop), [Action::Terminate(G)]);
     trial.crash(G);
@@ -379,7 +379,7 @@ fn a_pause_of_the_machine_kills_nobody() {
     let limits = Limits { tick_ms: 50, serving_ms: 1000, starting_ms: 60_000 };
     let mut heartbeats = Heartbeats::new(7);
     assert!(!heartbeats.tick(8, true, &limits));
-    // An hour passes between these two ticks: still one tick.
+    // Even if an hour passes between these two calls, it counts as one tick.
     assert!(!heartbeats.tick(8, true, &limits));
     assert!(!heartbeats.tick(9, true, &limits));
     let silent: Vec<bool> = (0..20).map(|_| heartbeats.tick(9, true, &limits)).collect();
@@ -390,7 +390,7 @@ fn a_pause_of_the_machine_kills_nobody() {
 fn recovery_may_take_longer_than_a_hang() {
     let limits = Limits { tick_ms: 50, serving_ms: 1000, starting_ms: 60_000 };
     let mut heartbeats = Heartbeats::new(7);
-    // `serving` is what the previous run left on the board.
+    // `serving` is a stale value that the previous run left on the status page.
     assert!((0..1199).all(|_| !heartbeats.tick(7, true, &limits)));
     assert!(!heartbeats.is_alive());
     assert!(heartbeats.tick(7, true, &limits));

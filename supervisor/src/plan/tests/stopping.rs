@@ -1,4 +1,4 @@
-//! Tests of the shutdown.
+//! Tests for the shutdown sequence.
 
 use super::*;
 
@@ -19,7 +19,7 @@ fn leaderships_are_handed_over_while_the_gateway_still_runs() {
     assert_eq!(trial.event(Event::Stop), [Action::HandOver(C)]);
     assert_eq!(trial.event(Event::Tick), []);
     assert_eq!(trial.event(Event::HandedOver(C)), [Action::Terminate(G)]);
-    // Without an answer it goes on after a tenth of the limit, or when the daemon dies over it.
+    // Without an acknowledgement, the shutdown continues after a tenth of the timeout or when the daemon crashes.
     for dies in [false, true] {
         let mut trial = Trial::started();
         trial.event(Event::Serving(C));
@@ -32,7 +32,7 @@ fn leaderships_are_handed_over_while_the_gateway_still_runs() {
     }
 }
 
-/// A node that serves, with a gateway that serves on for `drain_ms` after the stop.
+/// Returns a serving node that has received a stop request and whose gateway drains for `drain_ms`.
 fn draining(drain_ms: Millis) -> Trial {
     let mut trial = Trial::started();
     trial.state.policy.drain_ms = drain_ms;
@@ -51,7 +51,7 @@ fn the_gateway_serves_on_until_load_balancers_have_seen_the_stop() {
     assert_eq!(trial.event(Event::Tick), []);
     trial.now += 1000;
     assert_eq!(trial.event(Event::HandedOver(G)), [Action::Terminate(G)]);
-    // Its share of the stop limit is whole.
+    // gatewayd still gets its full share of the stop timeout.
     let (share, killed) = trial.wait();
     assert_eq!(killed, [Action::Kill(G, KillReason::StopLimit)]);
     assert_eq!(share, 4000);
@@ -86,7 +86,7 @@ fn a_leadership_that_is_resumed_late_is_handed_over_too() {
     let mut trial = draining(5000);
     trial.event(Event::HandedOver(C));
     assert_eq!(trial.event(Event::Serving(C)), [Action::HandOver(C)]);
-    // The policy does not ask for ticks again and again while it waits.
+    // The policy does not request needless ticks while it waits.
     assert_eq!(trial.wait(), (1000, vec![]));
     assert_eq!(trial.wait(), (5000, vec![Action::Terminate(G)]));
 }

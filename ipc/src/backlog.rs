@@ -1,10 +1,10 @@
-//! Messages that wait for room in a ring, in order.
+//! A FIFO queue of messages that are waiting for free space in a ring.
 
 use crate::wire::Encoded;
 use crate::{RingError, Sender};
 use std::collections::VecDeque;
 
-/// An unbounded queue in front of a ring: whoever adds to it limits its length.
+/// An unbounded queue in front of a ring. The caller is responsible for limiting its length.
 #[derive(Default)]
 pub struct Backlog {
     messages: VecDeque<Encoded>,
@@ -19,26 +19,28 @@ impl Backlog {
         self.messages.push_back(message);
     }
 
-    /// Bytes of all messages that wait.
+    /// Returns the total size of the queued messages in bytes.
     pub fn bytes(&self) -> usize {
         self.bytes
     }
 
-    /// Drops all messages that wait.
+    /// Drops all queued messages.
     pub fn clear(&mut self) {
         self.messages.clear();
         self.bytes = 0;
     }
 
-    /// Moves what fits into the ring and publishes it. `true`: nothing is left, or the consumer will ring when there is room;
-    /// `false`: there is room again, for which nobody will ring: call it again.
+    /// Moves as many messages as fit into the ring and publishes them.
     ///
-    /// No wake-up is lost: the head is read before the attempt, and compared after the flag is raised. Room that came in between
-    /// shows as a head that has moved, and is used by the next attempt; for room that comes later the consumer sees the flag, and
-    /// rings. A head that was read after the attempt would hide what came during it.
+    /// Returns `true` if the queue is empty or the consumer will ring the doorbell when it frees space. Returns `false`
+    /// if space was freed during the call. No wake-up follows in that case, so the caller must flush again.
+    ///
+    /// No wake-up is lost, because the head is read before sending and compared after the wait flag is set. Space freed
+    /// in between shows up as an advanced head and is used by the next call. If space is freed later, the consumer sees
+    /// the flag and rings. Reading the head only after sending would miss space freed during the send.
     ///
     /// # Errors
-    /// The ring is corrupt.
+    /// Returns an error if the ring is corrupt.
     pub fn flush(&mut self, sender: &mut Sender) -> Result<bool, RingError> {
         let seen = sender.head()?;
         while let Some(message) = self.messages.front() {
@@ -61,7 +63,7 @@ mod tests {
     use crate::{Lane, Role, Waiter};
     use std::time::Duration;
 
-    /// RING-5, with a consumer that frees one place at a time.
+    /// Checks RING-5 with a consumer that releases one record at a time.
     #[test]
     fn the_producer_is_woken_for_each_record_that_is_released() {
         const MESSAGES: usize = 12;
@@ -78,7 +80,7 @@ mod tests {
             backlog.push(message.clone());
         }
         let len = messages[0].len();
-        // The ring takes four of the largest.
+        // The ring holds four messages of the maximum size.
         assert!(backlog.flush(&mut sender).unwrap(), "armed");
         assert_eq!(backlog.bytes(), (MESSAGES - 4) * len);
         for (taken, message) in messages.iter().enumerate() {

@@ -1,7 +1,7 @@
-//! Doorbells (eventfds or sockets) that wake sleeping threads: one per thread, for all rings that it waits for.
+//! Doorbells (eventfds or sockets) that wake sleeping threads. A thread has one doorbell for all of its rings.
 //!
-//! A wake-up does not say which ring has changed. So a waiter drains its bell first and polls all its rings after that: a wake-up
-//! that comes in between is not lost.
+//! A wake-up does not identify the ring that changed. A waiter therefore drains its doorbell first and then polls all
+//! of its rings, so that a wake-up between the two steps is not lost.
 
 use nix::errno::Errno;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
@@ -9,11 +9,11 @@ use nix::sys::socket::{MsgFlags, send};
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd, RawFd};
 use std::time::{Duration, Instant};
 
-/// One end of a doorbell. Its descriptor becomes readable when somebody rings.
+/// One end of a doorbell. The waiting end becomes readable when the doorbell is rung.
 pub struct Bell {
     fd: OwnedFd,
     kind: BellKind,
-    /// Whose bell it is, since a simulation rings by name; `None` at the waiting end.
+    /// The thread to wake, by which a simulation identifies the doorbell. This is `None` at the waiting end.
     #[cfg(feature = "simulation")]
     waiter: Option<crate::Waiter>,
 }
@@ -34,10 +34,10 @@ impl Bell {
         }
     }
 
-    /// The ringing end of `waiter`'s doorbell.
+    /// Creates the ringing end of `waiter`'s doorbell.
     #[cfg_attr(
         not(feature = "simulation"),
-        expect(unused_mut, unused_variables, reason = "a simulation rings by name")
+        expect(unused_mut, unused_variables, reason = "only the simulation uses the waiter")
     )]
     pub(crate) fn inherited(fd: OwnedFd, kind: BellKind, waiter: crate::Waiter) -> Bell {
         let mut bell = Bell::new(fd, kind);
@@ -48,10 +48,10 @@ impl Bell {
         bell
     }
 
-    /// Wakes whoever waits. Never blocks (RING-9): a bell that is full wakes its waiter anyway.
+    /// Wakes the waiting thread. This never blocks (RING-9), because a full doorbell already has a wake-up pending.
     ///
     /// # Panics
-    /// The descriptor is no doorbell.
+    /// Panics if the descriptor is not a doorbell.
     pub fn ring(&self) {
         #[cfg(feature = "simulation")]
         if let (Some(waiter), Some(world)) = (self.waiter, crate::world::current()) {
@@ -60,20 +60,21 @@ impl Bell {
         loop {
             let rung = match self.kind {
                 BellKind::Event => nix::unistd::write(&self.fd, &1u64.to_ne_bytes()),
-                // Non-blocking even if an event loop has set the socket otherwise; no SIGPIPE when the other end is closed.
+                // Do not block, even if an event loop has made the socket blocking. Do not raise SIGPIPE if the other
+                // end is closed.
                 BellKind::Socket => send(self.fd.as_raw_fd(), &[1], MsgFlags::MSG_DONTWAIT | MsgFlags::MSG_NOSIGNAL),
             };
             match rung {
                 Ok(_) | Err(Errno::EAGAIN) => return,
-                // Nobody waits any more. The supervisor keeps both ends open, so this is the end of the node.
+                // The waiting end is closed. The supervisor keeps both ends open, so the node must be exiting.
                 Err(Errno::EPIPE | Errno::ECONNRESET) => return,
                 Err(Errno::EINTR) => {}
-                Err(error) => panic!("a doorbell cannot be rung: {error}"),
+                Err(error) => panic!("cannot ring doorbell: {error}"),
             }
         }
     }
 
-    /// Consumes all wake-ups so far: the descriptor is not readable until the next one.
+    /// Consumes all pending wake-ups. The descriptor is then not readable until the next one.
     pub fn drain(&self) {
         let mut bytes = [0; 512];
         loop {
@@ -81,20 +82,20 @@ impl Bell {
                 Ok(n) if n == bytes.len() => {}
                 Ok(_) | Err(Errno::EAGAIN | Errno::ECONNRESET) => return,
                 Err(Errno::EINTR) => {}
-                Err(error) => panic!("a doorbell cannot be read: {error}"),
+                Err(error) => panic!("cannot read doorbell: {error}"),
             }
         }
     }
 
-    /// Waits for a wake-up and consumes it. `false`: the timeout came first.
+    /// Waits for a wake-up and consumes it. Returns `false` on timeout.
     pub fn wait(&self, timeout: Option<Duration>) -> bool {
-        // A timeout beyond the clock's range never ends.
+        // A timeout that overflows the clock never expires.
         let end = timeout.and_then(|timeout| Instant::now().checked_add(timeout));
         loop {
             let left = match end {
                 None => PollTimeout::NONE,
                 Some(end) => {
-                    // Rounded up, or the last part of a millisecond would be spun away.
+                    // Round up to avoid spinning through the last fraction of a millisecond.
                     let left = end.saturating_duration_since(Instant::now());
                     let ms = left.as_micros().div_ceil(1000).min(60_000);
                     PollTimeout::try_from(i32::try_from(ms).unwrap_or(60_000)).unwrap_or(PollTimeout::MAX)
@@ -111,12 +112,12 @@ impl Bell {
                     return true;
                 }
                 Err(Errno::EINTR) => {}
-                Err(error) => panic!("a doorbell cannot be polled: {error}"),
+                Err(error) => panic!("cannot poll doorbell: {error}"),
             }
         }
     }
 
-    /// The descriptor, for an event loop of the caller's. It is non-blocking.
+    /// Returns the non-blocking descriptor, for use in the caller's event loop.
     pub fn into_fd(self) -> OwnedFd {
         self.fd
     }
@@ -139,8 +140,8 @@ mod tests {
     use super::*;
     use nix::sys::socket::{AddressFamily, SockFlag, SockType, socketpair};
 
-    /// RING-9: a socket that nobody reads fills up; ringing goes on returning, and the waiter still wakes. Blocking mode
-    /// set by somebody else changes nothing.
+    /// RING-9: when an unread socket fills up, ringing still returns and the waiter still wakes. This holds even if the
+    /// socket is in blocking mode.
     #[test]
     fn ring_9_a_full_bell_never_blocks_its_ringer() {
         let (wait, ring) = socketpair(AddressFamily::Unix, SockType::Stream, None, SockFlag::SOCK_CLOEXEC).unwrap();
@@ -153,7 +154,7 @@ mod tests {
         nix::fcntl::fcntl(&wait, nix::fcntl::FcntlArg::F_SETFL(nix::fcntl::OFlag::O_NONBLOCK)).unwrap();
         let waiter = Bell::new(wait, BellKind::Socket);
         assert!(waiter.wait(Some(Duration::ZERO)));
-        assert!(!waiter.wait(Some(Duration::ZERO)), "all rings were taken");
+        assert!(!waiter.wait(Some(Duration::ZERO)), "all wake-ups should have been consumed");
         drop(waiter);
         bell.ring();
     }

@@ -1,11 +1,15 @@
-//! Status boards: one memfd per process, which only that process writes and the others read. It outlives the process.
+//! Shared-memory status pages. Each process has one memfd that it writes and the other processes read. A page outlives
+//! its process.
 //!
-//! Invariants (docs/formats/ring.md): BOARD-1, only the owner writes; BOARD-2, a reader gets a whole value or the whole one
-//! before it, and never waits for a writer. Non-goals: history, and anything that must survive the supervisor.
+//! Invariants (docs/formats/ring.md):
+//! - BOARD-1: only the owner writes to a page.
+//! - BOARD-2: a reader gets either the latest value or the previous one, never a torn one, and never waits for a
+//!   writer.
 //!
-//! A cell has two slots, written in turn. A writer that dies in the middle spoils the slot that it writes, and the other
-//! one still holds the value before. A reader never waits for a writer: it tries a few times, then says that there is
-//! nothing.
+//! A cell has two slots that are written alternately. A writer that crashes mid-write tears one slot, while the other
+//! still holds the previous value. A reader retries a bounded number of times and then reports no value.
+//!
+//! Status pages keep no history and do not survive the supervisor.
 
 use crate::exit::ExitCode;
 use crate::mapping::Mapping;
@@ -17,21 +21,21 @@ use serde::{Serialize, de::DeserializeOwned};
 use std::sync::atomic::{Ordering, fence};
 use std::sync::{Arc, Mutex, PoisonError, TryLockError};
 
-/// A number on a status board.
+/// A numeric value on a status page.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[repr(usize)]
 pub enum Gauge {
-    /// 1: the daemon serves.
+    /// 1 if the daemon is serving.
     Ready,
-    /// 1: a flush takes longer than `storage.stall_limit_ms`.
+    /// 1 if a flush is taking longer than `storage.stall_limit_ms`.
     DiskStalled,
-    /// Median duration of recent log flushes, microseconds.
+    /// Median duration of recent log flushes, in microseconds.
     FsyncUsP50,
-    /// 99th percentile of recent log flushes, microseconds.
+    /// 99th percentile duration of recent log flushes, in microseconds.
     FsyncUsP99,
-    /// Bytes of the state machines on the disk.
+    /// On-disk size of the state machines, in bytes.
     DataBytes,
-    /// Free bytes on the file system of the data.
+    /// Free bytes on the file system that holds the data directory.
     FreeBytes,
     /// I/O errors since the daemon started.
     IoErrors,
@@ -41,55 +45,56 @@ pub enum Gauge {
     LogBytes,
     /// Log flushes since the daemon started.
     Flushes,
-    /// Bytes of the files that the log takes.
+    /// Total size of the log files, in bytes.
     LogFileBytes,
-    /// Milliseconds by which the wall clock is ahead of the clock that revisions follow, on consensusd's board: its next run goes
-    /// on from there.
+    /// Milliseconds by which the wall clock is ahead of the revision clock. consensusd sets this and resumes from it
+    /// after a restart.
     ClockHeldMs,
-    /// 1: the disk failed (STO-FAULT). Stays 1 while the supervisor lives: whatever exit code the process still gives, it counts
-    /// as [`crate::ExitCode::DiskFault`].
+    /// 1 if the disk has failed (STO-FAULT). The gauge stays set for the lifetime of the supervisor, which treats any
+    /// later exit code of the process as [`crate::ExitCode::DiskFault`].
     DiskFault,
-    /// The command limit by what the other members take, in bytes, on consensusd's board: its next run goes on from there. 0: not
-    /// known.
+    /// The command size limit in bytes, derived from what the other members accept, or 0 if unknown. consensusd sets
+    /// this and resumes from it after a restart.
     CommandBytes,
-    /// 1: the disk has no room for the log's next segment.
+    /// 1 if the disk has no space for the next log segment.
     LogFull,
-    /// When gatewayd last ran, in microseconds since the machine was started: its next run computes from it how long connections
-    /// may have waited.
+    /// The time at which gatewayd last ran, in microseconds since boot. After a restart, gatewayd uses it to compute
+    /// how long connections may have been waiting.
     AwakeUs,
-    /// 1: the log is written by threads, and not over io_uring.
+    /// 1 if the log is written by I/O threads instead of io_uring.
     ByThreads,
-    /// consensusd: 1 if an operator has drained the node.
+    /// 1 if an operator has drained the node. Set by consensusd.
     Draining,
-    /// storaged: with fewer free bytes than this, writes that add data are rejected.
+    /// The free space in bytes below which writes that add data are rejected. Set by storaged.
     PutReserveBytes,
-    /// storaged: with fewer free bytes than this, deletes have to wait for the cleanup of earlier ones.
+    /// The free space in bytes below which deletes must wait for the cleanup of earlier deletes. Set by storaged.
     DeleteReserveBytes,
 }
 
-/// A small record on a status board.
+/// Identifies a small record on a status page.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Cell {
-    /// `String`: the exit reason of the last process that left one.
+    /// The most recently recorded exit reason, as a `String`.
     ExitReason,
-    /// [`crate::CorruptLink`]
+    /// A [`crate::CorruptLink`] report.
     CorruptLink,
-    /// [`crate::DaemonStatus`] on the supervisor's board.
+    /// A [`crate::DaemonStatus`], written by the supervisor.
     Daemon(Role),
-    /// [`crate::NodeStatus`] on the supervisor's board.
+    /// The [`crate::NodeStatus`], written by the supervisor.
     Node,
-    /// `Vec<`[`crate::GroupDigest`]`>` on storaged's board.
+    /// A `Vec` of [`crate::GroupDigest`], written by storaged.
     Digests,
-    /// `Vec<`[`crate::LinkUsage`]`>` on the supervisor's board.
+    /// A `Vec` of [`crate::LinkUsage`], written by the supervisor.
     Links,
-    /// `Vec<`[`crate::LogEnd`]`>` on storaged's board.
+    /// A `Vec` of [`crate::LogEnd`], written by storaged.
     LogEnds,
-    /// [`crate::Counted`] on storaged's board: durations of durable log writes.
+    /// A [`crate::HistogramSnapshot`] of the latency of durable log writes, written by storaged.
     LogWrites,
-    /// `String` on gatewayd's board: why the node is not ready for requests; empty: it is.
+    /// The reason why the node is not ready for requests, as a `String` that is empty if it is ready. Written by
+    /// gatewayd.
     Unready,
-    /// `Vec<((String, String), u64)>` on gatewayd's board: code and node of what is wrong with the cluster, and since when, in milliseconds
-    /// since 1970.
+    /// The current findings as a `Vec<((String, String), u64)>` of code, node and start time in Unix milliseconds.
+    /// Written by gatewayd.
     Findings,
 }
 impl Cell {
@@ -112,9 +117,9 @@ impl Cell {
 const CELLS: usize = 16;
 const GAUGES: usize = 64;
 pub(crate) const SLOT_BYTES: usize = 4096;
-/// The largest record of a cell.
+/// Maximum size of a cell's record, in bytes.
 pub const CELL_BYTES_MAX: usize = SLOT_BYTES - SLOT_HEADER;
-/// sequence u64, length u32, crc u32
+/// Size of a slot header: sequence number (`u64`), length (`u32`) and CRC (`u32`).
 const SLOT_HEADER: usize = 16;
 const AT_BEATS: usize = 0;
 const AT_GAUGES: usize = 64;
@@ -131,22 +136,22 @@ fn slot_crc(sequence: u64, payload: &[u8]) -> u32 {
     crc32c::crc32c_append(crc32c::crc32c(&sequence.to_le_bytes()), payload)
 }
 
-/// The beginning of a text that fits into a cell.
+/// Returns the longest prefix of `text` that fits into a cell.
 fn cut_to_cell(text: &str) -> &str {
-    // Its length takes two bytes at most in front of it.
+    // The length prefix needs at most two bytes.
     &text[..text.floor_char_boundary(CELL_BYTES_MAX - 2)]
 }
 
-/// Attempts to take the lock before [`BoardWriter::leave_exit_reason`] gives up.
+/// Number of lock attempts after which [`StatusPageWriter::set_exit_reason`] gives up.
 const LOCK_ATTEMPTS_MAX: usize = 100;
 
 type Sequences = [u64; CELLS];
 
-/// The owner's end of a board.
+/// The owner's write handle to a status page.
 #[derive(Clone)]
 pub struct BoardWriter {
     map: Arc<Mapping>,
-    /// Sequence numbers of the cells. The lock keeps threads from writing a cell at the same time.
+    /// The sequence number of each cell. The lock prevents concurrent writes to a cell.
     sequences: Arc<Mutex<Sequences>>,
 }
 
@@ -154,8 +159,8 @@ impl BoardWriter {
     pub(crate) fn new(map: Mapping) -> BoardWriter {
         let mut sequences = [0; CELLS];
         for (cell, sequence) in sequences.iter_mut().enumerate() {
-            // Both slots may be whole, or one torn. Continuing above the highest whole sequence overwrites the other slot, so
-            // that the last value stays readable until the next one is whole (BOARD-2).
+            // At most one slot is torn. Continuing from the highest intact sequence number overwrites the other slot,
+            // so the last value stays readable until the next one is complete (BOARD-2).
             *sequence = [0, 1]
                 .into_iter()
                 .filter_map(|slot| {
@@ -169,12 +174,12 @@ impl BoardWriter {
         BoardWriter { map: Arc::new(map), sequences: Arc::new(Mutex::new(sequences)) }
     }
 
-    /// A reader of this board. Until this process writes, it reads what the previous run left.
+    /// Returns a reader for this page. It sees the previous run's values until this process overwrites them.
     pub fn reader(&self) -> BoardReader {
         BoardReader { map: self.map.clone() }
     }
 
-    /// Counts a heartbeat, which proves that the main loop runs.
+    /// Increments the heartbeat counter to show that the main loop is running.
     pub fn beat(&self) {
         self.map.word(AT_BEATS).fetch_add(1, Ordering::Release);
     }
@@ -189,8 +194,10 @@ impl BoardWriter {
         self.map.word(AT_GAUGES + gauge as usize * 8).fetch_add(value, Ordering::AcqRel);
     }
 
-    /// Writes the exit reason, cut to what fits. Never waits for the lock, which a thread that panics may hold itself: then the
-    /// reason is only in the journal.
+    /// Records the exit reason, truncated to fit its cell.
+    ///
+    /// This never blocks on the lock, because a panicking thread may already hold it. In that case the reason appears
+    /// only in the system journal.
     pub fn leave_exit_reason(&self, text: &str) {
         for _ in 0..LOCK_ATTEMPTS_MAX {
             let mut sequences = match self.sequences.try_lock() {
@@ -206,15 +213,15 @@ impl BoardWriter {
         }
     }
 
-    /// Logs why this process ends, writes it as exit reason, and returns `exit`.
+    /// Logs `reason`, records it as this process's exit reason and returns `exit`.
     pub fn ended(&self, exit: ExitCode, why: &str) -> ExitCode {
         tracing::error!("{why}");
         self.put(Cell::ExitReason, cut_to_cell(why));
         exit
     }
 
-    /// [`BoardWriter::ended`] after an error of a ring. A corrupt link is reported on the board, so that the supervisor replaces
-    /// it.
+    /// Calls [`StatusPageWriter::report_exit`] for a ring error. A corrupt link is also recorded on the page so that
+    /// the supervisor replaces it.
     pub fn ended_by(&self, error: &RingError) -> ExitCode {
         let RingError::Corrupt { link, blame, what } = error else {
             return self.ended(ExitCode::Internal, &error.to_string());
@@ -224,14 +231,15 @@ impl BoardWriter {
         self.ended(ExitCode::LinkCorrupt, &error.to_string())
     }
 
-    /// Writes a record. One that is larger than [`CELL_BYTES_MAX`] is dropped with a warning: cut texts before.
+    /// Writes a record to a cell. A record larger than [`CELL_BYTES_MAX`] is dropped with a warning, so callers should
+    /// truncate long strings.
     pub fn put<T: Serialize + ?Sized>(&self, cell: Cell, value: &T) {
         let payload = encode(&value);
         if payload.len() > CELL_BYTES_MAX {
-            tracing::warn!(?cell, bytes = payload.len(), "too large for the status board");
+            tracing::warn!(?cell, bytes = payload.len(), "record is too large for the status page");
             return;
         }
-        // A poisoned lock means that a thread panicked while it wrote; the torn slot that it left is recognised by readers.
+        // A poisoned lock means that a thread panicked mid-write. Readers detect the torn slot that it left.
         let mut sequences = self.sequences.lock().unwrap_or_else(PoisonError::into_inner);
         self.write(&mut sequences, cell, &payload);
     }
@@ -243,7 +251,7 @@ impl BoardWriter {
         let at = slot_at(cell.index(), sequence);
         self.map.word(at).store(0, Ordering::Release);
         fence(Ordering::SeqCst);
-        let len = u32::try_from(payload.len()).expect("bounded above");
+        let len = u32::try_from(payload.len()).expect("the payload should fit into a cell");
         self.map.write(at + 8, &len.to_le_bytes());
         self.map.write(at + 12, &slot_crc(sequence, payload).to_le_bytes());
         self.map.write(at + SLOT_HEADER, payload);
@@ -251,7 +259,7 @@ impl BoardWriter {
     }
 }
 
-/// Another process's board, read-only.
+/// A read-only handle to a status page.
 #[derive(Clone)]
 pub struct BoardReader {
     map: Arc<Mapping>,
@@ -262,19 +270,19 @@ impl BoardReader {
         BoardReader { map: Arc::new(map) }
     }
 
-    /// Heartbeats of the owner's main loop, counted over all runs.
+    /// Returns the heartbeat count of the owner's main loop, accumulated across restarts.
     pub fn beats(&self) -> u64 {
         self.map.load(AT_BEATS)
     }
 
-    /// The value of a gauge; 0 until it is set.
+    /// Returns the value of a gauge, or 0 if it was never set.
     pub fn get(&self, gauge: Gauge) -> u64 {
         self.map.load(AT_GAUGES + gauge as usize * 8)
     }
 
-    /// The last whole record of a cell (BOARD-2); `None`: there is none.
+    /// Returns the latest intact record in a cell, if there is one (BOARD-2).
     pub fn read<T: DeserializeOwned>(&self, cell: Cell) -> Option<T> {
-        // Bounded: a fast writer must not keep a reader here.
+        // Retries are bounded so that a fast writer cannot stall the reader.
         for _ in 0..8 {
             let mut slots = [0u64, 1].map(|slot| {
                 let at = slot_at(cell.index(), slot);
@@ -294,7 +302,7 @@ impl BoardReader {
     }
 }
 
-/// The payload of a slot; `None`: it is torn, or was written meanwhile.
+/// Returns the payload of a slot, or `None` if the slot is torn or was overwritten during the read.
 fn read_slot(map: &Mapping, sequence: u64, at: usize) -> Option<Vec<u8>> {
     if sequence == 0 {
         return None;
@@ -309,7 +317,8 @@ fn read_slot(map: &Mapping, sequence: u64, at: usize) -> Option<Vec<u8>> {
     }
     let mut payload = vec![0; len];
     map.read(at + SLOT_HEADER, &mut payload);
-    // Pairs with the fence in `put`: whoever saw a byte of the next value sees the sequence gone, too.
+    // Pairs with the SeqCst fence in `StatusPageWriter::write`: a reader that saw any byte of the next value also sees
+    // that the sequence number has changed.
     fence(Ordering::SeqCst);
     let unchanged = map.load(at) == sequence;
     (unchanged && slot_crc(sequence, &payload) == crc).then_some(payload)
@@ -320,7 +329,7 @@ mod tests {
     use super::*;
     use crate::testing::NodeInProcess;
 
-    /// The panic hook writes the exit reason, also of a thread that panics while it writes a record.
+    /// The panic hook records the exit reason, and it may run on a thread that panicked while holding the lock.
     #[test]
     fn an_exit_reason_never_waits_for_the_lock() {
         let board = NodeInProcess::small("{}").memory().board();

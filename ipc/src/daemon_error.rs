@@ -1,28 +1,28 @@
-//! Why a daemon ends although nobody asked it to.
+//! Fatal errors of a daemon.
 
 use crate::board::BoardWriter;
 use crate::exit::ExitCode;
 use crate::ring::RingError;
 use std::fmt::Display;
 
-/// What ends a daemon. The main thread reports it on the board.
+/// An error that makes a daemon exit. The main thread reports it on the status page.
 #[derive(Debug, thiserror::Error)]
 pub enum DaemonError {
-    /// A ring failed.
+    /// A ring operation failed.
     #[error(transparent)]
     Ring(#[from] RingError),
-    /// Anything else, with the exit code that says what helps.
+    /// Any other failure, with the exit code that classifies it.
     #[error("{1}")]
     Failed(ExitCode, String),
 }
 
 impl DaemonError {
-    /// For `map_err`: makes an error of this exit code.
+    /// Returns a closure for `map_err` that attaches `exit` to an error.
     pub fn with<E: Display>(exit: ExitCode) -> impl Fn(E) -> DaemonError {
         move |error| DaemonError::Failed(exit, error.to_string())
     }
 
-    /// Logs it, leaves it on the board as exit reason, and returns the exit code.
+    /// Logs the error, records it as the exit reason on the status page and returns the exit code.
     pub fn report(&self, board: &BoardWriter) -> ExitCode {
         match self {
             DaemonError::Ring(error) => board.ended_by(error),

@@ -1,47 +1,47 @@
-//! Exit codes of the node and its daemons: an interface, documented in docs/exit-codes.md.
+//! Exit codes of the node and its daemons. They are a stable interface, documented in docs/exit-codes.md.
 
-/// How a process of the node ends.
+/// The exit code of the supervisor or a daemon.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[repr(u8)]
 pub enum ExitCode {
-    /// It was told to stop, and did.
+    /// The process stopped on request.
     Done = 0,
-    /// Something else failed.
+    /// A failure that has no more specific code.
     Failed = 1,
-    /// Wrong command line arguments.
+    /// The command-line arguments are invalid.
     Usage = 64,
-    /// A port is taken.
+    /// A port, address or certificate is unavailable.
     Unavailable = 69,
-    /// A broken invariant.
+    /// An internal invariant was violated.
     Internal = 70,
-    /// The machine does not give io_uring as it is asked for.
+    /// The system does not provide io_uring as configured.
     OsUnfit = 71,
-    /// The data directory cannot be made.
+    /// The data directory cannot be created.
     CannotCreate = 73,
-    /// Files cannot be made, read or written.
+    /// Files cannot be created, read or written.
     Io = 74,
-    /// Another node uses the data directory.
+    /// The data directory is in use by another node.
     Locked = 75,
-    /// A ring holds what no correct peer writes.
+    /// A ring contains data that a correct peer would never write.
     LinkCorrupt = 76,
-    /// The permissions do not suffice.
+    /// The process has insufficient permissions.
     NoPermission = 77,
-    /// The configuration is wrong.
+    /// The configuration is invalid.
     Config = 78,
-    /// A daemon died too often.
+    /// A daemon crashed repeatedly.
     CrashLoop = 80,
     /// The log is damaged.
     LogDamaged = 81,
     /// The state machine's files are damaged.
     StateDamaged = 82,
-    /// The disk failed to read or write: what it holds may not be what was written.
+    /// A disk read or write failed, so the data on disk may differ from what was written.
     DiskFault = 83,
     /// The data was written by a newer version.
     NewerData = 84,
 }
 
 impl ExitCode {
-    /// All of them, ascending.
+    /// All exit codes in ascending order.
     pub const ALL: [ExitCode; 17] = [
         ExitCode::Done,
         ExitCode::Failed,
@@ -62,18 +62,20 @@ impl ExitCode {
         ExitCode::NewerData,
     ];
 
-    /// The number.
+    /// Returns the numeric code.
     pub fn code(self) -> u8 {
         self as u8
     }
 
-    /// The exit code with this number.
+    /// Returns the variant for a numeric code, if there is one.
     pub fn from_code(code: i32) -> Option<ExitCode> {
         Self::ALL.into_iter().find(|exit| i32::from(exit.code()) == code)
     }
 
-    /// Whether a restart does not cure it and somebody has to act first. The supervisor believes a daemon that says so twice, and
-    /// systemd starts no node again that ended so (`RestartPreventExitStatus` of the unit).
+    /// Returns whether an operator must intervene because a restart will not help.
+    ///
+    /// The supervisor gives up on a daemon that exits with such a code twice, and systemd does not restart a node that
+    /// exits with one (`RestartPreventExitStatus` in the unit).
     pub fn needs_operator(self) -> bool {
         match self {
             ExitCode::Usage
@@ -96,55 +98,55 @@ impl ExitCode {
         }
     }
 
-    /// What it means, in a sentence.
+    /// Returns a short description of the exit code.
     pub fn meaning(self) -> &'static str {
         match self {
-            ExitCode::Done => "stopped as asked",
-            ExitCode::Failed => "failed for a reason that the log tells",
-            ExitCode::Usage => "wrong command line arguments",
-            ExitCode::Unavailable => "a port, an address or a certificate cannot be had",
-            ExitCode::Internal => "a broken invariant: a fault of the program",
-            ExitCode::OsUnfit => "the machine does not give io_uring as it is asked for",
-            ExitCode::CannotCreate => "the data directory cannot be made",
-            ExitCode::Io => "files cannot be made, read or written",
-            ExitCode::Locked => "another node uses the data directory",
+            ExitCode::Done => "stopped on request",
+            ExitCode::Failed => "failed; see the log for the cause",
+            ExitCode::Usage => "invalid command-line arguments",
+            ExitCode::Unavailable => "a port, address or certificate is unavailable",
+            ExitCode::Internal => "internal error: an invariant was violated",
+            ExitCode::OsUnfit => "the system does not provide io_uring as configured",
+            ExitCode::CannotCreate => "cannot create the data directory",
+            ExitCode::Io => "cannot create, read or write files",
+            ExitCode::Locked => "the data directory is in use by another node",
             ExitCode::LinkCorrupt => "shared memory between two daemons is corrupt",
-            ExitCode::NoPermission => "the permissions do not suffice",
-            ExitCode::Config => "the configuration is wrong",
-            ExitCode::CrashLoop => "a daemon died too often",
+            ExitCode::NoPermission => "insufficient permissions",
+            ExitCode::Config => "invalid configuration",
+            ExitCode::CrashLoop => "a daemon crashed repeatedly",
             ExitCode::LogDamaged => "the log on disk is damaged",
             ExitCode::StateDamaged => "the state machine's files are damaged",
-            ExitCode::DiskFault => "the disk failed to read or write",
+            ExitCode::DiskFault => "a disk read or write failed",
             ExitCode::NewerData => "the data was written by a newer version",
         }
     }
 
-    /// The way out.
+    /// Returns the action that an operator should take.
     pub fn remedy(self) -> &'static str {
         match self {
-            ExitCode::Done => "nothing to do",
+            ExitCode::Done => "no action is needed",
             ExitCode::Failed => "read the last lines of the journal: journalctl -u mareedb -n 50",
             ExitCode::Usage => "see maree-db-server --help",
             ExitCode::Unavailable => {
-                "do what the message says: free the port, correct server.listen_addr or server.advertise_addr, or install a certificate"
+                "follow the error message: free the port, correct server.listen_addr or server.advertise_addr, or install a certificate"
             }
-            ExitCode::Internal => "report it with the exit reason from the journal; the node restarts by itself",
-            ExitCode::OsUnfit => "do what the message says, or set storage.io = \"threads\"",
+            ExitCode::Internal => "report the bug with the exit reason from the journal; the node restarts automatically",
+            ExitCode::OsUnfit => "follow the error message, or set storage.io = \"threads\"",
             ExitCode::CannotCreate => "check the path and permissions of server.data_dir",
-            ExitCode::Io => "check server.data_dir as the message says, and its file system",
-            ExitCode::Locked => "one data directory belongs to one node: stop the other one or change server.data_dir",
-            ExitCode::LinkCorrupt => "none needed: both ends restart over a new link; report it if it repeats",
+            ExitCode::Io => "check server.data_dir and its file system; the error message has the details",
+            ExitCode::Locked => "each node needs its own data directory: stop the other node or change server.data_dir",
+            ExitCode::LinkCorrupt => "no action is needed: both daemons restart with new shared memory; report a bug if this recurs",
             ExitCode::NoPermission => {
-                "run it as the owner of server.data_dir; ports below 1024 need CAP_NET_BIND_SERVICE"
+                "run the server as the owner of server.data_dir; ports below 1024 need CAP_NET_BIND_SERVICE"
             }
-            ExitCode::Config => "correct what maree-db-server --check lists",
+            ExitCode::Config => "fix the problems that maree-db-server --check reports",
             ExitCode::CrashLoop => "see docs/runbooks/crash-loop.md",
             ExitCode::LogDamaged => "keep the node stopped and its files as they are: see docs/runbooks/lost-node.md",
             ExitCode::StateDamaged => "keep the node stopped and its files as they are: see docs/runbooks/lost-node.md",
             ExitCode::DiskFault => {
-                "check the disk (dmesg, smartctl), see docs/runbooks/disk-fault.md; the other nodes hold the data"
+                "check the disk (dmesg, smartctl) and see docs/runbooks/disk-fault.md; the other nodes still have the data"
             }
-            ExitCode::NewerData => "start the version that ran here last, or a later one; the data is whole",
+            ExitCode::NewerData => "start the version that last ran on this node, or a newer one; the data is intact",
         }
     }
 }
@@ -159,7 +161,7 @@ impl From<ExitCode> for std::process::ExitCode {
 mod tests {
     use super::*;
 
-    /// A node with an empty directory cannot take a member's place.
+    /// No remedy may suggest emptying the data directory, because the node could not resume as the same member.
     #[test]
     fn no_way_out_costs_the_data() {
         for exit in ExitCode::ALL {

@@ -1,20 +1,21 @@
-//! Lock-free histograms of durations, for status boards and `/metrics`.
+//! Lock-free duration histograms for status pages and `/metrics`.
 
 use crate::board::CELL_BYTES_MAX;
 use serde::{Deserialize, Serialize};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-/// The first bound, in microseconds.
+/// Upper bound of the first bucket, in microseconds.
 const FIRST_US: u64 = 50;
-/// Buckets while durations double: a bound is 19 % above the one before.
+/// Number of buckets per doubling of the duration. Each bound is 19 % above the previous one.
 const A_DOUBLING: usize = 4;
-/// How often the first bound is doubled up to the last one.
+/// Number of doublings from the first bound to the last.
 const DOUBLINGS: usize = 17;
 /// 2^(n/4) in billionths.
 const QUARTERS: [u64; A_DOUBLING] = [1_000_000_000, 1_189_207_115, 1_414_213_562, 1_681_792_830];
 
-/// Upper bounds of the buckets, in microseconds: number n is 50 us * 2^(n/4), up to 6.5536 s. A last bucket, without a bound, takes the rest.
+/// Upper bounds of the buckets, in microseconds. Bound n is 50 us * 2^(n/4), up to 6.5536 s. An overflow bucket counts
+/// longer durations.
 pub const BOUNDS_US: [u64; DOUBLINGS * A_DOUBLING + 1] = {
     let mut bounds = [0; DOUBLINGS * A_DOUBLING + 1];
     let mut n = 0;
@@ -25,12 +26,12 @@ pub const BOUNDS_US: [u64; DOUBLINGS * A_DOUBLING + 1] = {
     bounds
 };
 const BUCKETS: usize = BOUNDS_US.len() + 1;
-// A status board takes a snapshot: numbers have up to ten bytes, and so has their count.
+// A snapshot must fit into a status page cell. Each count, the sum and the length prefix need up to ten bytes.
 const _: () = assert!((BUCKETS + 2) * 10 <= CELL_BYTES_MAX);
 
-/// The first bucket whose bound is not below `us`.
+/// Returns the index of the first bucket whose bound is at least `us`.
 fn bucket_of(us: u64) -> usize {
-    // How often the first bound is doubled below `us`, without a search.
+    // Avoid a search by computing how many doublings of the first bound stay below `us`.
     let Some(doublings) = (us.saturating_sub(1) / FIRST_US).checked_ilog2() else {
         return 0;
     };
@@ -41,7 +42,7 @@ fn bucket_of(us: u64) -> usize {
     }
 }
 
-/// A histogram of durations that any thread adds to.
+/// A thread-safe histogram of durations.
 #[derive(Debug)]
 pub struct Histogram {
     buckets: [AtomicU64; BUCKETS],
@@ -57,25 +58,25 @@ impl Default for Histogram {
 /// A snapshot of a [`Histogram`].
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Counted {
-    /// Number of durations in each bucket of [`BOUNDS_US`], not cumulative. Empty: none was ever counted.
+    /// The non-cumulative count for each bucket of [`BOUNDS_US`]. An empty vector means that nothing was recorded.
     pub buckets: Vec<u64>,
     /// Sum of all durations, in microseconds.
     pub sum_us: u64,
 }
 
 impl Histogram {
-    /// Adds a duration.
+    /// Records a duration.
     pub fn record(&self, took: Duration) {
         self.record_us(u64::try_from(took.as_micros()).unwrap_or(u64::MAX));
     }
 
-    /// Adds a duration in microseconds.
+    /// Records a duration given in microseconds.
     pub fn record_us(&self, us: u64) {
         self.buckets[bucket_of(us)].fetch_add(1, Ordering::Relaxed);
         self.sum_us.fetch_add(us, Ordering::Relaxed);
     }
 
-    /// A snapshot of the counts so far.
+    /// Returns a snapshot of the current counts.
     pub fn counted(&self) -> Counted {
         Counted {
             buckets: self.buckets.iter().map(|bucket| bucket.load(Ordering::Relaxed)).collect(),
@@ -85,19 +86,19 @@ impl Histogram {
 }
 
 impl Counted {
-    /// Number of durations in all buckets.
+    /// Returns the total number of recorded durations.
     pub fn count(&self) -> u64 {
         self.buckets.iter().sum()
     }
 
-    /// Number of durations up to `us`, which is one of [`BOUNDS_US`].
+    /// Returns the number of durations of at most `us`, which must be one of [`BOUNDS_US`].
     pub fn count_up_to(&self, us: u64) -> u64 {
         let buckets = self.buckets.iter().zip(&BOUNDS_US);
         let within = buckets.take_while(|(_, bound)| **bound <= us);
         within.map(|(count, _)| count).sum()
     }
 
-    /// Adds the durations of another histogram.
+    /// Merges another snapshot into this one.
     pub fn add(&mut self, other: &Counted) {
         let buckets = self.buckets.len().max(other.buckets.len());
         self.buckets.resize(buckets, 0);

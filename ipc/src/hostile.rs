@@ -1,4 +1,5 @@
-//! Shared memory that a faulty peer has overwritten: this end returns `Corrupt`, and never panics, loops or reads outside.
+//! Tests with shared memory that a faulty peer has overwritten. The other end must return `Corrupt` and must never
+//! panic, loop forever or read out of bounds.
 
 use crate::bell::{Bell, BellKind};
 use crate::board::{BOARD_BYTES, BoardReader, BoardWriter, Cell, SLOT_BYTES};
@@ -21,7 +22,7 @@ const CAPACITY: u64 = 4096;
 const BYTES: usize = HEADER_BYTES + 4096;
 const LINK: LinkId = LinkId { from: Role::Consensus, to: Role::Storage, lane: Lane::Log(0) };
 
-/// A ring that the test writes to as a faulty peer would.
+/// A ring whose memory a test can overwrite, as a faulty peer would.
 struct TestRing {
     fd: OwnedFd,
     map: Mapping,
@@ -54,7 +55,7 @@ impl TestRing {
     }
 }
 
-/// Asserts that `result` blames `role` for a word on the link.
+/// Asserts that `result` reports a corrupt link and attributes it to `role`.
 fn assert_blames<T: std::fmt::Debug>(result: Result<T, RingError>, role: Role) {
     match result {
         Err(RingError::Corrupt { link, blame, .. }) => assert_eq!((link, blame), (LINK, role)),
@@ -72,7 +73,7 @@ fn word() -> impl Strategy<Value = u64> {
     ]
 }
 
-/// What this end, or a faulty peer, does next.
+/// A regular ring operation, or a corruption by a faulty peer.
 #[derive(Clone, Debug)]
 enum Step {
     Overwrite(usize, u64),
@@ -104,7 +105,7 @@ fn step() -> impl Strategy<Value = Step> {
     ]
 }
 
-/// The value of a success. Panics for errors that a corrupt ring must not give.
+/// Converts `result` to an `Option`, and panics on errors that a corrupt ring must not produce.
 fn ok_or_typed_error<T>(result: Result<T, RingError>) -> Option<T> {
     match result {
         Ok(value) => Some(value),
@@ -159,7 +160,7 @@ proptest! {
         }
     }
 
-    /// Any image of a ring's memory, as a fuzzer gives it.
+    /// Receives from an arbitrary memory image, as the fuzzer does.
     #[test]
     fn ring_3_any_image_is_records_or_an_error(
         tail in word(), head in word(), data in prop::collection::vec(any::<u8>(), 0..6000),
@@ -167,7 +168,7 @@ proptest! {
         let _records_or_error = receive_from_image(tail, head, &data);
     }
 
-    /// Any damage to one record that changes it is noticed.
+    /// A change to any byte of a record is detected.
     #[test]
     fn ring_3_a_changed_byte_is_noticed(len in 0usize..1000, at in 0usize..1016, flip in 1u8..=255) {
         let ring = TestRing::new();
@@ -181,7 +182,7 @@ proptest! {
         assert_blames(ring.receiver().unwrap().try_recv_encoded(), Role::Consensus);
     }
 
-    /// Any text in the environment variable.
+    /// Parses arbitrary values of the environment variable.
     #[test]
     fn any_inheritance_is_taken_or_refused(text in ".*", bytes in prop::collection::vec(any::<u8>(), 0..300)) {
         let hex: String = bytes.iter().map(|byte| format!("{byte:02x}")).collect();
@@ -189,7 +190,7 @@ proptest! {
         prop_assert!(parse_inheritance(&hex).is_err());
     }
 
-    /// A true text with one byte changed, or cut.
+    /// Parses a valid manifest after truncating it or changing one digit.
     #[test]
     fn a_damaged_inheritance_never_panics(at in any::<prop::sample::Index>(), digit in 0u8..16, cut in any::<bool>()) {
         let mut text = manifest().to_text();
@@ -202,7 +203,7 @@ proptest! {
         let _taken_or_refused = parse_inheritance(&text);
     }
 
-    /// BOARD-2: whatever byte of the newest slot is damaged, the reader gets the value before it, or the newest.
+    /// BOARD-2: whichever byte of the newest slot is corrupted, the reader gets the previous or the newest value.
     #[test]
     fn board_2_a_torn_slot_leaves_the_value_before(at in 0usize..120, value in any::<u8>()) {
         let fd = sealed_memfd(c"test-board", BOARD_BYTES as u64).unwrap();
@@ -212,11 +213,11 @@ proptest! {
         let (old, new, next) = ("o".repeat(100), "n".repeat(100), "x".repeat(100));
         writer.put(Cell::ExitReason, &old);
         writer.put(Cell::ExitReason, &new);
-        // Sequence 1 went to the second slot, 2 to the first.
+        // Sequence number 1 is in the second slot, and 2 is in the first.
         map.write(4096 + at, &[value]);
         let seen: String = reader.read(Cell::ExitReason).unwrap();
         prop_assert!(seen == old || seen == new);
-        // The writer's next run goes on without overwriting what is left.
+        // A restarted writer does not overwrite the surviving value.
         let successor = BoardWriter::new(Mapping::new(&fd, BOARD_BYTES, true).unwrap());
         prop_assert_eq!(reader.read::<String>(Cell::ExitReason).unwrap(), seen);
         successor.put(Cell::ExitReason, &next);
@@ -257,7 +258,7 @@ fn ring_3_the_writer_of_a_bad_word_is_named() {
         assert_blames(tx.arm_progress(0), Role::Storage);
         assert_blames(ring.sender().map(|_| ()), Role::Storage);
     }
-    // Going back is corrupt, too.
+    // A position that moves backwards also counts as corruption.
     let ring = TestRing::new();
     let mut tx = ring.sender().unwrap();
     let mut rx = ring.receiver().unwrap();
@@ -284,7 +285,7 @@ fn ring_3_a_record_of_an_earlier_lap_is_not_taken_for_one_of_this() {
     while let Some((_, end)) = rx.try_recv_encoded().unwrap() {
         rx.release(end);
     }
-    // A tail that moves a lap on without new records.
+    // Advance the tail by one lap without writing new records.
     ring.overwrite(AT_TAIL, 2 * CAPACITY);
     assert_blames(rx.try_recv_encoded(), Role::Consensus);
 }
@@ -355,7 +356,7 @@ fn board_2_a_writer_killed_between_two_steps_of_a_put_leaves_the_value_before() 
     writer().put(Cell::ExitReason, "second");
     let read = || reader.read::<String>(Cell::ExitReason);
     assert_eq!(read().as_deref(), Some("second"));
-    // The third put goes to the second slot: taken, then half filled, then dead.
+    // The third put uses the second slot. Simulate a writer that invalidates it, fills part of it and crashes.
     let slot = 4096 + SLOT_BYTES;
     map.word(slot).store(0, Ordering::Release);
     assert_eq!(read().as_deref(), Some("second"));
@@ -363,7 +364,7 @@ fn board_2_a_writer_killed_between_two_steps_of_a_put_leaves_the_value_before() 
     assert_eq!(read().as_deref(), Some("second"));
     writer().put(Cell::ExitReason, "third");
     assert_eq!(read().as_deref(), Some("third"));
-    // A sequence at the end of its range: what follows it is lost, but nothing panics.
+    // With the maximum sequence number, later values may be lost, but nothing panics.
     map.word(slot).store(u64::MAX, Ordering::Release);
     writer().put(Cell::ExitReason, "fourth");
     assert!(read().is_some());
@@ -373,7 +374,7 @@ fn board_2_a_writer_killed_between_two_steps_of_a_put_leaves_the_value_before() 
 fn an_exit_reason_is_cut_to_a_cell() {
     let node = NodeInProcess::small("{}");
     let storage = node.attach(Role::Storage);
-    // A character of two bytes lies across the end of what fits.
+    // A two-byte character straddles the size limit.
     let long = format!("x{}", "é".repeat(5000));
     storage.board().leave_exit_reason(&long);
     let gateway = node.attach(Role::Gateway);
@@ -422,7 +423,7 @@ fn an_inheritance_that_is_not_whole_is_refused() {
     assert!(parse_inheritance("+1").is_err());
 }
 
-/// The largest node still fits into the kernel's bound for one variable.
+/// The manifest of the largest topology fits within the kernel's size limit for one environment variable.
 #[test]
 fn the_largest_inheritance_fits_into_the_environment() {
     use crate::inherit::{BellFds, RingFd};

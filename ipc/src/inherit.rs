@@ -1,4 +1,5 @@
-//! What a daemon inherits from the supervisor at exec: rings, doorbells, boards, configuration. Each is taken once.
+//! The resources that a daemon inherits from the supervisor at exec: rings, doorbells, status pages and the
+//! configuration. Each is claimed once.
 
 use crate::bell::Bell;
 use crate::board::{BOARD_BYTES, BoardReader, BoardWriter, Gauge};
@@ -18,26 +19,26 @@ use std::os::fd::{AsFd, FromRawFd, OwnedFd, RawFd};
 use std::os::unix::fs::FileExt;
 use std::sync::Arc;
 
-/// The environment variable that makes an executable a daemon.
+/// The environment variable whose presence makes the executable run as a daemon.
 pub const ENV: &str = "MAREEDB_INHERIT";
-/// Bytes of the longest configuration that a daemon can inherit.
+/// Maximum size of an inherited configuration, in bytes.
 pub(crate) const CONFIG_BYTES_MAX: u64 = 1 << 20;
 
-/// Why a daemon cannot take what it should inherit.
+/// An error while claiming inherited resources.
 #[derive(Debug, thiserror::Error)]
 pub enum InheritError {
     /// The variable is not set: this process was not started by a supervisor.
-    #[error("{ENV} is not set: a daemon is started by maree-db-server, never by hand")]
+    #[error("{ENV} is not set: daemons must be started by maree-db-server, not manually")]
     Missing,
-    /// The variable's text is malformed.
+    /// The variable's value is malformed.
     #[error("{ENV} is malformed: {0}")]
     Malformed(String),
-    /// A descriptor is not what the variable says.
+    /// A descriptor does not match its description in the variable.
     #[error("{what}: {source}")]
     Descriptor {
-        /// The ring, board or file that it should be.
+        /// The expected ring, status page or file.
         what: String,
-        /// The error of the system call.
+        /// The underlying I/O error.
         source: io::Error,
     },
     /// A ring is corrupt.
@@ -45,7 +46,7 @@ pub enum InheritError {
     Ring(#[from] RingError),
 }
 
-/// The content of the variable [`ENV`]. Descriptors have the child's numbers.
+/// The content of the [`ENV`] variable. Descriptor numbers are those of the child process.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Manifest {
     pub(crate) role: Role,
@@ -57,7 +58,7 @@ pub(crate) struct Manifest {
     pub(crate) bells: Vec<BellFds>,
     pub(crate) board: RawFd,
     pub(crate) boards: Vec<(Role, RawFd)>,
-    /// Memory for the samples that gatewayd keeps.
+    /// The memfd in which gatewayd stores its samples.
     pub(crate) samples: Option<RawFd>,
     pub(crate) rest: Option<RawFd>,
     pub(crate) grpc: Option<RawFd>,
@@ -79,7 +80,7 @@ pub(crate) struct BellFds {
 }
 
 impl Manifest {
-    /// Hexadecimal of the postcard encoding.
+    /// Returns the postcard encoding in hexadecimal.
     pub(crate) fn to_text(&self) -> String {
         encode(self).iter().map(|byte| format!("{byte:02x}")).collect()
     }
@@ -87,63 +88,64 @@ impl Manifest {
     pub(crate) fn from_text(text: &str) -> Result<Manifest, InheritError> {
         let malformed = |why: &str| InheritError::Malformed(why.to_owned());
         if !text.len().is_multiple_of(2) || !text.is_ascii() {
-            return Err(malformed("no pairs of hexadecimal digits"));
+            return Err(malformed("expected pairs of hexadecimal digits"));
         }
         let bytes: Option<Vec<u8>> =
             (0..text.len()).step_by(2).map(|at| u8::from_str_radix(&text[at..at + 2], 16).ok()).collect();
-        let bytes = bytes.ok_or_else(|| malformed("no pairs of hexadecimal digits"))?;
+        let bytes = bytes.ok_or_else(|| malformed("expected pairs of hexadecimal digits"))?;
         let manifest: Manifest = decode(&bytes).map_err(|error| InheritError::Malformed(error.to_string()))?;
         manifest.check()?;
         Ok(manifest)
     }
 
-    /// Whether it gives this role exactly what the topology says, so that a daemon never meets a missing end later.
+    /// Checks that the manifest lists exactly the resources that the topology assigns to this role, so that the daemon
+    /// cannot find one missing later.
     fn check(&self) -> Result<(), InheritError> {
         let malformed = |why: String| Err(InheritError::Malformed(why));
         if let Some(problem) = self.topology.problem() {
             return malformed(problem);
         }
         if self.role == Role::Supervisor {
-            return malformed("the supervisor inherits nothing".into());
+            return malformed("the supervisor is not a daemon role".into());
         }
         if self.config_bytes > CONFIG_BYTES_MAX {
-            return malformed(format!("a configuration of {} bytes", self.config_bytes));
+            return malformed(format!("the configuration is too large: {} bytes", self.config_bytes));
         }
         let of_role = |link: &LinkId| link.from == self.role || link.to == self.role;
         let expected: BTreeSet<LinkId> = self.topology.links().into_iter().collect();
         let given: Vec<LinkId> = self.rings.iter().map(|ring| ring.link).collect();
         if !is_exactly(given, expected.into_iter().filter(of_role).collect()) {
-            return malformed("the rings are not those of this role and topology".into());
+            return malformed("the rings do not match the role and topology".into());
         }
         let given = self.bells.iter().map(|bell| bell.waiter).collect();
         let waiting = |bell: &BellFds| bell.wait.is_some() == (bell.waiter.role() == self.role);
         if !is_exactly(given, self.topology.waiters().into_iter().collect()) || !self.bells.iter().all(waiting) {
-            return malformed("the doorbells are not those of this role and topology".into());
+            return malformed("the doorbells do not match the role and topology".into());
         }
         let given = self.boards.iter().map(|(owner, _)| *owner).collect();
         let mut others: BTreeSet<Role> = Role::DAEMONS.into_iter().collect();
         others.insert(Role::Supervisor);
         others.remove(&self.role);
         if !is_exactly(given, others) {
-            return malformed("the boards are not those of the other processes".into());
+            return malformed("expected one status page for each other process".into());
         }
         if self.rest.is_some() != self.grpc.is_some() || (self.rest.is_some() && self.role != Role::Gateway) {
-            return malformed("listening sockets are the gateway's, both or none".into());
+            return malformed("listening sockets must be passed together, and only to gatewayd".into());
         }
         if self.samples.is_some() != (self.role == Role::Gateway) {
-            return malformed("samples are the gateway's".into());
+            return malformed("the sample store must be passed to gatewayd and to no other daemon".into());
         }
         let mut fds = self.fds();
         let count = fds.len();
         fds.sort_unstable();
         fds.dedup();
         if fds.len() != count || fds.first().is_some_and(|fd| *fd <= 2) {
-            return malformed("a descriptor stands there twice, or is a standard one".into());
+            return malformed("a descriptor is listed twice or is below 3".into());
         }
         Ok(())
     }
 
-    /// All descriptors, each once.
+    /// Returns all descriptors in the manifest.
     pub(crate) fn fds(&self) -> Vec<RawFd> {
         let mut fds = vec![self.config, self.board];
         fds.extend(self.rings.iter().map(|ring| ring.fd));
@@ -154,16 +156,16 @@ impl Manifest {
     }
 }
 
-/// Whether `given` has each of `expected` once, and nothing else.
+/// Returns whether `actual` contains each element of `expected` exactly once, and nothing else.
 fn is_exactly<T: Ord>(given: Vec<T>, expected: BTreeSet<T>) -> bool {
     given.len() == expected.len() && given.into_iter().collect::<BTreeSet<T>>() == expected
 }
 
 /// The listening sockets.
 pub struct Listeners {
-    /// Of the REST port.
+    /// The REST socket.
     pub rest: OwnedFd,
-    /// Of the gRPC port, which peers use too.
+    /// The gRPC socket, which also accepts peer connections.
     pub grpc: OwnedFd,
 }
 
@@ -186,30 +188,33 @@ pub struct Inheritance {
     boards: BTreeMap<Role, BoardReader>,
     samples: Option<SampleStore>,
     listeners: Option<Listeners>,
-    /// Held as long as the process lives: the data directory stays locked even when the supervisor dies first.
+    /// Held for the lifetime of the process, so that the data directory stays locked even if the supervisor dies first.
     _lock: Option<OwnedFd>,
 }
 
 impl Inheritance {
-    /// Whether this process was started as a daemon.
+    /// Returns whether this process was started as a daemon.
     pub fn present() -> bool {
         std::env::var_os(ENV).is_some()
     }
 
-    /// Takes over what the supervisor has passed to this process. Call it first thing in `main`, before other threads exist; it
-    /// removes the variable, so that it works once.
+    /// Takes ownership of the resources that the supervisor passed to this process.
+    ///
+    /// Call this at the start of `main`, before spawning any thread. It removes the environment variable, so it
+    /// succeeds only once.
     ///
     /// # Errors
-    /// The variable is not set, or does not match the descriptors. A corrupt ring is also reported on this daemon's board
-    /// ([`crate::Cell::CorruptLink`]).
+    /// Returns an error if the variable is not set or does not match the descriptors, or if a ring is corrupt. A
+    /// corrupt ring is also reported on this daemon's status page ([`crate::Cell::CorruptLink`]).
     pub fn from_env() -> Result<Inheritance, InheritError> {
         let text = std::env::var_os(ENV).ok_or(InheritError::Missing)?;
-        // SAFETY: the process has no other thread yet that reads the environment (the allocator's own does not); this is the first
-        // thing that a daemon's `main` does.
+        // SAFETY: a daemon's `main` calls this first, so no other thread reads the environment yet. The allocator's own
+        // thread does not read it.
         unsafe { std::env::remove_var(ENV) };
         let manifest = Manifest::from_text(&text.to_string_lossy())?;
         for fd in manifest.fds() {
-            // SAFETY: fails for a number that is no open descriptor; what a daemon inherited it does not pass on.
+            // SAFETY: `fcntl` only returns an error if `fd` is not open. The flag keeps the daemon from passing
+            // inherited descriptors on.
             if unsafe { libc::fcntl(fd, libc::F_SETFD, libc::FD_CLOEXEC) } < 0 {
                 return Err(InheritError::Descriptor {
                     what: format!("descriptor {fd}"),
@@ -217,8 +222,8 @@ impl Inheritance {
                 });
             }
         }
-        // SAFETY: the descriptors are open, were passed to this process for exactly this use, stand in the list once, and
-        // nothing else in the process owns them: this runs once, before anything else.
+        // SAFETY: each descriptor is open, was passed to this process for this purpose and appears once in the
+        // manifest. Nothing else owns it, because this function runs once and before any other code.
         let take_fd = |fd: RawFd| unsafe { OwnedFd::from_raw_fd(fd) };
         Inheritance::assemble(&manifest, take_fd)
     }
@@ -228,7 +233,7 @@ impl Inheritance {
         mut take_fd: impl FnMut(RawFd) -> OwnedFd,
     ) -> Result<Inheritance, InheritError> {
         let board = take_fd(manifest.board);
-        let board = Mapping::new(board.as_fd(), BOARD_BYTES, true).map_err(descriptor_error("own board".into()))?;
+        let board = Mapping::new(board.as_fd(), BOARD_BYTES, true).map_err(descriptor_error("own status page".into()))?;
         let board = BoardWriter::new(board);
         let (bells, ringers) = take_bells(manifest, &mut take_fd);
         let (senders, receivers) = take_rings(manifest, &ringers, &mut take_fd).inspect_err(|error| {
@@ -240,7 +245,7 @@ impl Inheritance {
         for (owner, fd) in &manifest.boards {
             let fd = take_fd(*fd);
             let map =
-                Mapping::new(fd.as_fd(), BOARD_BYTES, false).map_err(descriptor_error(format!("board of {owner}")))?;
+                Mapping::new(fd.as_fd(), BOARD_BYTES, false).map_err(descriptor_error(format!("status page of {owner}")))?;
             boards.insert(*owner, BoardReader::new(map));
         }
         let config = read_config(take_fd(manifest.config), manifest.config_bytes)?;
@@ -266,81 +271,81 @@ impl Inheritance {
         })
     }
 
-    /// The daemon that this process is.
+    /// Returns the role of this daemon.
     pub fn role(&self) -> Role {
         self.role
     }
-    /// Random id of the supervisor's run: another one means that the node was down.
+    /// Returns the random id of the supervisor's run. It changes whenever the node restarts.
     pub fn start(&self) -> RandomId {
         self.start
     }
-    /// Shards, readers and rings of the node.
+    /// Returns the node's topology.
     pub fn topology(&self) -> &Topology {
         &self.topology
     }
-    /// The configuration, as JSON.
+    /// Returns the configuration as JSON.
     pub fn config_json(&self) -> &str {
         &self.config
     }
 
-    /// Takes the producing end of a ring.
+    /// Takes the producer end of a ring.
     ///
     /// # Panics
-    /// There is no such ring, or it was taken.
+    /// Panics if the ring does not exist or its sender was already taken.
     pub fn sender(&mut self, to: Role, lane: Lane) -> Sender {
-        self.senders.remove(&(to, lane)).unwrap_or_else(|| panic!("no sender to {to} on {lane} left"))
+        self.senders.remove(&(to, lane)).unwrap_or_else(|| panic!("the sender to {to} on {lane} does not exist or was already taken"))
     }
 
-    /// Takes the consuming end of a ring.
+    /// Takes the consumer end of a ring.
     ///
     /// # Panics
-    /// There is no such ring, or it was taken.
+    /// Panics if the ring does not exist or its receiver was already taken.
     pub fn receiver(&mut self, from: Role, lane: Lane) -> Receiver {
-        self.receivers.remove(&(from, lane)).unwrap_or_else(|| panic!("no receiver from {from} on {lane} left"))
+        self.receivers.remove(&(from, lane)).unwrap_or_else(|| panic!("the receiver from {from} on {lane} does not exist or was already taken"))
     }
 
     /// Takes the waiting end of one of this daemon's doorbells.
     ///
     /// # Panics
-    /// It is not this daemon's, or was taken.
+    /// Panics if the doorbell does not belong to this daemon or was already taken.
     pub fn bell(&mut self, waiter: Waiter) -> Bell {
-        self.bells.remove(&waiter).unwrap_or_else(|| panic!("no doorbell of {waiter:?} left"))
+        self.bells.remove(&waiter).unwrap_or_else(|| panic!("the doorbell of {waiter:?} does not exist or was already taken"))
     }
 
-    /// The ringing end of a doorbell, for threads of this daemon that wake each other.
+    /// Returns the ringing end of a doorbell, which lets this daemon's threads wake each other.
     ///
     /// # Panics
-    /// There is no such waiter.
+    /// Panics if the waiter does not exist.
     pub fn ringer(&self, waiter: Waiter) -> Arc<Bell> {
-        self.ringers.get(&waiter).unwrap_or_else(|| panic!("no doorbell of {waiter:?}")).clone()
+        self.ringers.get(&waiter).unwrap_or_else(|| panic!("{waiter:?} has no doorbell")).clone()
     }
 
-    /// Rings all doorbells once: the previous run may have died between publishing and ringing (RING-6).
+    /// Rings every doorbell once, in case the previous run crashed between publishing and ringing (RING-6).
     pub fn ring_all_bells(&self) {
         for bell in self.ringers.values() {
             bell.ring();
         }
     }
 
-    /// This daemon's own board, to write.
+    /// Returns a writer for this daemon's status page.
     pub fn board(&self) -> BoardWriter {
         self.board.clone()
     }
 
-    /// Another process's board, to read.
+    /// Returns a reader for another process's status page.
     ///
     /// # Panics
-    /// `role` is this daemon itself.
+    /// Panics if `role` is this daemon's own role.
     pub fn peer_board(&self, role: Role) -> BoardReader {
-        self.boards.get(&role).unwrap_or_else(|| panic!("{role} reads its own board")).clone()
+        self.boards.get(&role).unwrap_or_else(|| panic!("{role} requested its own status page as a peer's")).clone()
     }
 
-    /// Takes the memory for samples; `None`: this is not gatewayd, or it was taken.
+    /// Takes the sample store. Returns `None` if this daemon is not gatewayd or the store was already taken.
     pub fn samples(&mut self) -> Option<SampleStore> {
         self.samples.take()
     }
 
-    /// Takes the listening sockets; `None`: this is not gatewayd, or they were taken.
+    /// Takes the listening sockets. Returns `None` if this daemon is not gatewayd or they were already taken.
     pub fn listeners(&mut self) -> Option<Listeners> {
         self.listeners.take()
     }
@@ -350,15 +355,15 @@ fn descriptor_error(what: String) -> impl FnOnce(io::Error) -> InheritError {
     move |source| InheritError::Descriptor { what, source }
 }
 
-/// Reports a corrupt link for a daemon that cannot attach, so that the supervisor replaces it. The heartbeat comes last: it says
-/// that the board shows this run and not the previous one.
+/// Reports the corrupt link that prevents a daemon from attaching, so that the supervisor replaces it. The heartbeat
+/// comes last because it signals that the status page describes this run and not the previous one.
 fn report_corrupt_link(board: &BoardWriter, error: &RingError) {
     board.set(Gauge::Ready, 0);
     board.ended_by(error);
     board.beat();
 }
 
-/// The waiting ends of this role's doorbells, and the ringing ends of all.
+/// Returns the waiting ends of this role's doorbells and the ringing ends of all doorbells.
 fn take_bells(manifest: &Manifest, take_fd: &mut impl FnMut(RawFd) -> OwnedFd) -> (Bells, Ringers) {
     let mut bells = BTreeMap::new();
     let mut ringers = BTreeMap::new();
@@ -409,7 +414,7 @@ fn read_config(fd: OwnedFd, bytes: u64) -> Result<String, InheritError> {
     let len = usize::try_from(bytes).expect("bounded by `check`");
     let mut text = vec![0; len];
     File::from(fd).read_exact_at(&mut text, 0).map_err(descriptor_error("configuration".into()))?;
-    String::from_utf8(text).map_err(|_| InheritError::Malformed("the configuration is no UTF-8".into()))
+    String::from_utf8(text).map_err(|_| InheritError::Malformed("the configuration is not valid UTF-8".into()))
 }
 
 #[cfg(test)]
@@ -422,7 +427,8 @@ mod tests {
     use crate::testing::NodeInProcess;
     use std::sync::atomic::Ordering;
 
-    /// Without the heartbeat the supervisor would take the report for an old one and replace all links, not only the corrupt one.
+    /// Without the heartbeat, the supervisor would treat the report as stale and replace all links instead of only the
+    /// corrupt one.
     #[test]
     fn a_failed_attach_reports_as_itself_and_beats() {
         let node = NodeInProcess::small("{}");
@@ -435,10 +441,10 @@ mod tests {
         magic.store(3, Ordering::Release);
         let before = reader.beats();
         let Err(InheritError::Ring(error)) = node.try_attach(Role::Consensus, &Extras::default()) else {
-            panic!("it attached");
+            panic!("attaching should fail with a ring error");
         };
         assert!(reader.beats() > before);
-        assert_eq!(reader.get(Gauge::Ready), 0, "left by the previous run");
+        assert_eq!(reader.get(Gauge::Ready), 0, "the previous run's value should be cleared");
         let reason: String = reader.read(Cell::ExitReason).unwrap();
         assert_eq!(reason, error.to_string());
         let report: CorruptLink = reader.read(Cell::CorruptLink).unwrap();

@@ -9,18 +9,18 @@ use std::net::IpAddr;
 /// An address of an interface that is up.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Interface {
-    /// Its name, such as `eth0`.
+    /// The interface name, such as `eth0`.
     pub name: String,
-    /// One of its addresses.
+    /// One of the interface's addresses.
     pub address: IpAddr,
-    /// The mask of that address' network; `None`: it has none.
+    /// The netmask of `address`, if it has one.
     pub netmask: Option<IpAddr>,
-    /// Whether others can be reached over it by multicast.
+    /// Whether multicast on this interface can reach other hosts.
     pub has_multicast: bool,
 }
 
 impl Interface {
-    /// Whether an address is in the network of this one.
+    /// Returns whether `other` is in this interface's subnet.
     pub fn is_neighbour(&self, other: IpAddr) -> bool {
         let bits = |address: IpAddr| match address {
             IpAddr::V4(v4) => u128::from(v4.to_bits()),
@@ -42,12 +42,12 @@ fn ip_of(address: SockaddrStorage) -> Option<IpAddr> {
     v4.or_else(|| address.as_sockaddr_in6().map(|v6| IpAddr::V6(v6.ip())))
 }
 
-/// All addresses, one entry each; none if the system does not tell them.
+/// Returns one entry per address, or an empty list if the addresses cannot be enumerated.
 pub fn interfaces() -> Vec<Interface> {
     let all = getifaddrs().into_iter().flatten();
     let up = InterfaceFlags::IFF_UP | InterfaceFlags::IFF_RUNNING;
     let others = InterfaceFlags::IFF_MULTICAST;
-    // Nobody is discovered through a tunnel.
+    // Discovery does not use loopback interfaces or tunnels.
     let alone = InterfaceFlags::IFF_LOOPBACK | InterfaceFlags::IFF_POINTOPOINT;
     all.filter(|one| one.flags.contains(up))
         .filter_map(|one| {

@@ -1,7 +1,9 @@
-//! Links between the daemons of a node: rings in shared memory that outlive both ends, doorbells, status boards, and how
-//! a daemon inherits them. [`wire`] has all messages.
+//! Inter-process communication between the daemons of a node.
 //!
-//! Invariants are in docs/formats/ring.md. Non-goals: no async runtime, no knowledge of what messages mean.
+//! This crate provides shared-memory rings that outlive both ends, doorbells, status pages and the mechanism by which a
+//! daemon inherits them. [`wire`] defines all messages.
+//!
+//! docs/formats/ring.md lists the invariants. The crate has no async runtime and does not interpret messages.
 
 mod backlog;
 mod bell;

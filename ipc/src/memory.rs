@@ -1,4 +1,4 @@
-//! The supervisor's side: makes all shared memory and doorbells, and keeps them when a daemon dies.
+//! The supervisor's side of IPC: creates all shared memory and doorbells, and holds them across daemon restarts.
 
 use crate::bell::BellKind;
 use crate::board::{BOARD_BYTES, BoardReader, BoardWriter};
@@ -23,7 +23,7 @@ pub struct NodeMemory {
     pub(crate) config: OwnedFd,
     pub(crate) config_bytes: u64,
     pub(crate) rings: BTreeMap<LinkId, SharedRing>,
-    /// The waiting end and the ringing end; for an eventfd both are the same.
+    /// The waiting end and the ringing end of each doorbell. For an eventfd, both refer to the same object.
     pub(crate) bells: BTreeMap<Waiter, (OwnedFd, OwnedFd)>,
     pub(crate) boards: BTreeMap<Role, SharedBoard>,
     samples: OwnedFd,
@@ -41,31 +41,32 @@ pub(crate) struct SharedBoard {
     pub(crate) read_only: OwnedFd,
 }
 
-/// What a daemon inherits beside links, doorbells and boards.
+/// Descriptors that a daemon inherits in addition to links, doorbells and status pages.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Extras {
     /// Listening socket of the REST port.
     pub rest: Option<RawFd>,
     /// Listening socket of the gRPC port.
     pub grpc: Option<RawFd>,
-    /// Lock of the data directory.
+    /// The lock on the data directory.
     pub lock: Option<RawFd>,
 }
 
-/// How the supervisor passes descriptors to a daemon.
+/// Instructions for passing descriptors to a daemon at exec.
 #[derive(Clone, Debug)]
 pub struct InheritPlan {
     /// Descriptors whose close-on-exec flag the child clears.
     pub fds: Vec<RawFd>,
-    /// Name and value of the environment variable that lists them.
+    /// Name and value of the environment variable that describes the descriptors.
     pub env: (String, String),
 }
 
 impl NodeMemory {
-    /// Makes rings, doorbells and boards for a node of this shape.
+    /// Creates the rings, doorbells and status pages for a topology.
     ///
     /// # Errors
-    /// The topology is impossible, or the kernel gives no memory or descriptors.
+    /// Returns an error if the topology is invalid, the configuration is too large, or memory or descriptors cannot be
+    /// allocated.
     pub fn create(topology: Topology, config_json: &str, start: RandomId) -> io::Result<NodeMemory> {
         if let Some(problem) = topology.problem() {
             return Err(io::Error::new(io::ErrorKind::InvalidInput, problem));
@@ -88,7 +89,7 @@ impl NodeMemory {
         if config_json.len() as u64 > CONFIG_BYTES_MAX {
             return Err(io::Error::new(
                 io::ErrorKind::InvalidInput,
-                format!("a configuration of {} bytes", config_json.len()),
+                format!("the configuration is too large: {} bytes", config_json.len()),
             ));
         }
         let config = frozen_memfd(c"mareedb-config", config_json.as_bytes())?;
@@ -105,35 +106,35 @@ impl NodeMemory {
         })
     }
 
-    /// Shards, readers and rings of the node.
+    /// Returns the node's topology.
     pub fn topology(&self) -> &Topology {
         &self.topology
     }
 
-    /// Random id of the supervisor's run.
+    /// Returns the random id of the supervisor's run.
     pub fn start(&self) -> RandomId {
         self.start
     }
 
-    /// The supervisor's own board, to write.
+    /// Returns a writer for the supervisor's status page.
     pub fn board(&self) -> BoardWriter {
         self.board.clone()
     }
 
-    /// A process's board, to read.
+    /// Returns a reader for the status page of `role`.
     ///
     /// # Panics
-    /// The kernel cannot map it.
+    /// Panics if the page cannot be mapped.
     pub fn read_board(&self, role: Role) -> BoardReader {
         let map = Mapping::new(&self.boards[&role].read_only, BOARD_BYTES, false)
-            .expect("a board that was made can be mapped");
+            .expect("an existing status page should be mappable");
         BoardReader::new(map)
     }
 
-    /// Replaces all links between two daemons with fresh memory of new generations. Both must be started anew.
+    /// Replaces all rings between two daemons with empty rings of new generations. Both daemons must then be restarted.
     ///
     /// # Errors
-    /// The kernel gives no memory; then nothing changed.
+    /// Returns an error, and changes nothing, if the memory cannot be allocated.
     pub fn renew_links(&mut self, a: Role, b: Role) -> io::Result<()> {
         let mut fresh = Vec::new();
         for link in self.rings.keys() {
@@ -145,13 +146,13 @@ impl NodeMemory {
         Ok(())
     }
 
-    /// How full each ring is by its head and tail; a corrupt one shows as full.
+    /// Returns the usage of each ring, computed from its head and tail. A corrupt ring is reported as full.
     pub fn usage(&self) -> Vec<LinkUsage> {
         self.rings
             .iter()
             .map(|(link, ring)| {
                 let capacity = self.topology.capacity(link.lane);
-                // The head first: read the other way round, a moving head could seem to be beyond the tail.
+                // Load the head first. In the opposite order, an advancing head could appear to be past the tail.
                 let head = ring.map.word(AT_HEAD).load(Ordering::Acquire);
                 let tail = ring.map.word(AT_TAIL).load(Ordering::Acquire);
                 LinkUsage { link: *link, capacity, used: tail.checked_sub(head).unwrap_or(capacity).min(capacity) }
@@ -159,7 +160,7 @@ impl NodeMemory {
             .collect()
     }
 
-    /// What to pass to a daemon of this role.
+    /// Returns the descriptors and the environment variable to pass to a daemon.
     pub fn plan(&self, role: Role, extras: &Extras) -> InheritPlan {
         let manifest = self.manifest(role, extras);
         InheritPlan { fds: manifest.fds(), env: (crate::inherit::ENV.to_owned(), manifest.to_text()) }
@@ -212,7 +213,7 @@ impl SharedRing {
         let len = usize::try_from(bytes).map_err(io::Error::other)?;
         let map = Mapping::new(&fd, len, true)?;
         map.exclude_from_core_dumps();
-        // RING-4: for this piece of memory, and for no other.
+        // RING-4: each generation belongs to exactly one memory region.
         let generation = RandomId::draw();
         Ring::format(&map, generation);
         Ok(SharedRing { fd, generation, map })
@@ -234,7 +235,7 @@ fn create_bell(waiter: Waiter) -> io::Result<(OwnedFd, OwnedFd)> {
             let ring = wait.try_clone()?;
             Ok((wait, ring))
         }
-        // The supervisor keeps both ends for ever, so that neither side ever sees the other's end of file.
+        // The supervisor never closes either end, so neither side ever sees end of file.
         BellKind::Socket => Ok(socketpair(
             AddressFamily::Unix,
             SockType::Stream,

@@ -1,8 +1,8 @@
-//! The wake-up protocol and the reuse of room under the model checker: every interleaving and every stale read that the
-//! memory model allows.
+//! Model-checks the wake-up protocol and the reuse of ring space with loom, which explores the interleavings and stale
+//! reads that the memory model allows.
 //!
-//! A lost wake-up ends in both threads asleep, which loom reports as a deadlock. The slot is a checked cell, so reading a
-//! record before it is whole, or overwriting one that is not handled, is reported as a race.
+//! A lost wake-up leaves both threads asleep, which loom reports as a deadlock. The slot is a checked cell, so reading
+//! an incomplete record or overwriting an unprocessed one is reported as a data race.
 
 use crate::protocol::{Atomics, announce, arm};
 use loom::cell::UnsafeCell;
@@ -12,7 +12,7 @@ use std::convert::Infallible;
 use std::marker::PhantomData;
 use std::sync::Arc;
 
-/// The protocol's operations with the real orderings.
+/// The protocol's operations with the production memory orderings.
 struct Fenced;
 /// [`Fenced`] without the fences of RING-5.
 struct Unfenced;
@@ -52,7 +52,8 @@ loom_atomics!(Fenced, publish: Ordering::Release, fence: { fence(Ordering::SeqCs
 loom_atomics!(Unfenced, publish: Ordering::Release, fence: {});
 loom_atomics!(Unordered, publish: Ordering::Relaxed, fence: { fence(Ordering::SeqCst) });
 
-/// A ring with room for one record. The bells are as an eventfd: rings add up to one readiness, and a wait takes it.
+/// A ring with capacity for one record. Its doorbells behave like eventfds: notifications coalesce, and one wait
+/// consumes them.
 struct Ring<A> {
     slot: UnsafeCell<u64>,
     tail: AtomicU64,
@@ -90,7 +91,7 @@ impl<A: Atomics<Position = AtomicU64, Flag = AtomicU32> + 'static> Ring<A> {
         }
     }
 
-    /// `dies`: the producer is killed between publishing and ringing.
+    /// Sends a record. If `dies` is set, the producer is killed between publishing and ringing.
     fn send(&self, number: u64, dies: bool) {
         self.wait_for_room(number - 1);
         self.slot.with_mut(|slot| {
@@ -113,7 +114,7 @@ impl<A: Atomics<Position = AtomicU64, Flag = AtomicU32> + 'static> Ring<A> {
                 continue;
             }
             let number = self.slot.with(|slot| {
-                // SAFETY: as in `send`.
+                // SAFETY: loom runs one thread at a time and reports an unordered access instead of performing it.
                 unsafe { *slot }
             });
             cursor += 1;
@@ -131,7 +132,7 @@ fn explore(body: impl Fn() + Sync + Send + 'static) {
     model.check(body);
 }
 
-/// Two records through room for one: both sides have to sleep and be woken in some interleavings.
+/// Sends two records through the single slot, so that each side must sleep and be woken in some interleavings.
 fn both_sides_wait<A: Atomics<Position = AtomicU64, Flag = AtomicU32> + 'static>() {
     explore(|| {
         let ring = Ring::<A>::new();
@@ -147,7 +148,7 @@ fn both_sides_wait<A: Atomics<Position = AtomicU64, Flag = AtomicU32> + 'static>
     });
 }
 
-/// A producer that dies after publishing; its successor attaches while the consumer goes to sleep.
+/// Models a producer that dies after publishing. Its successor attaches while the consumer is going to sleep.
 fn producer_dies(successor_rings: bool) {
     explore(move || {
         let ring = Ring::<Fenced>::new();
@@ -165,7 +166,7 @@ fn producer_dies(successor_rings: bool) {
     });
 }
 
-/// A consumer that dies between publishing its head and ringing; the producer waits for room.
+/// Models a consumer that dies between publishing its head and ringing, while the producer waits for free space.
 fn consumer_dies(successor_rings: bool) {
     explore(move || {
         let ring = Ring::<Fenced>::new();

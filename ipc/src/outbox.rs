@@ -1,6 +1,7 @@
-//! Messages that wait for room in a ring.
+//! A shared send queue in front of a ring.
 //!
-//! Any task of a daemon adds messages and never waits; the main loop, which alone owns the ring's producing end, moves what fits.
+//! Any task in a daemon can enqueue messages without waiting. The main loop owns the producer end and moves them into
+//! the ring as space allows.
 
 use crate::wire::Encoded;
 use crate::{Backlog, RingError, Sender};
@@ -16,20 +17,21 @@ pub struct Outbox {
     message_max: usize,
 }
 
-/// Why a message was refused.
+/// The reason why an [`Outbox`] rejected a message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Refusal {
     /// The queue is full.
-    #[error("too much waits for room in the ring")]
+    #[error("the IPC send queue is full")]
     Full,
-    /// The message, of so many bytes, is larger than the ring can ever take.
-    #[error("a message of {0} bytes does not fit the ring")]
+    /// The message exceeds the ring's size limit. The field is the message size in bytes.
+    #[error("a message of {0} bytes is too large for the IPC ring")]
     TooLarge(usize),
 }
 
 impl Outbox {
-    /// A queue in front of `sender`, as large as its ring. `wake` makes the main loop flush its outboxes; it is called from any
-    /// thread and must not wait.
+    /// Creates a queue for `sender` with the same capacity as its ring.
+    ///
+    /// `wake` must cause the main loop to flush its outboxes. It may be called from any thread and must not block.
     pub fn before(sender: &Sender, wake: impl Fn() + Send + Sync + 'static) -> Arc<Outbox> {
         Arc::new(Outbox {
             backlog: Mutex::default(),
@@ -39,23 +41,23 @@ impl Outbox {
         })
     }
 
-    /// Bytes of the largest message that the ring can take.
+    /// Returns the ring's maximum message size in bytes.
     pub fn message_max(&self) -> usize {
         self.message_max
     }
 
-    /// Adds an answer, however full the queue is: the call that it answers has reserved its place.
+    /// Enqueues a message even if the queue is full. Use this for responses, whose space was reserved by the request.
     ///
     /// # Errors
-    /// It can never fit, and was not taken.
+    /// Returns [`PushError::TooLarge`] if the message exceeds the ring's size limit.
     pub fn push<T: Serialize>(&self, message: &T) -> Result<(), Refusal> {
         self.push_encoded(Encoded::of(message))
     }
 
-    /// [`Outbox::push`] of a message in its encoding.
+    /// Like [`Outbox::push`], but takes an encoded message.
     ///
     /// # Errors
-    /// It can never fit, and was not taken.
+    /// Returns [`PushError::TooLarge`] if the message exceeds the ring's size limit.
     pub fn push_encoded(&self, message: impl Into<Encoded>) -> Result<(), Refusal> {
         let message = message.into();
         if message.len() > self.message_max {
@@ -66,18 +68,18 @@ impl Outbox {
         Ok(())
     }
 
-    /// Adds a message unless the queue is full.
+    /// Enqueues a message unless the queue is full.
     ///
     /// # Errors
-    /// It is, or the message can never fit.
+    /// Returns an error if the queue is full or the message exceeds the ring's size limit.
     pub fn try_push<T: Serialize>(&self, message: &T) -> Result<(), Refusal> {
         self.try_push_encoded(Encoded::of(message))
     }
 
-    /// [`Outbox::try_push`] of a message in its encoding.
+    /// Like [`Outbox::try_push`], but takes an encoded message.
     ///
     /// # Errors
-    /// As [`Outbox::try_push`].
+    /// Returns an error if the queue is full or the message exceeds the ring's size limit.
     pub fn try_push_encoded(&self, message: Encoded) -> Result<(), Refusal> {
         if self.backlog.lock().bytes() >= self.bytes_max {
             return Err(Refusal::Full);
@@ -85,15 +87,15 @@ impl Outbox {
         self.push_encoded(message)
     }
 
-    /// Drops all messages that wait, when nobody is left who would understand them.
+    /// Drops all queued messages. Use this when their intended recipient is gone.
     pub fn clear(&self) {
         self.backlog.lock().clear();
     }
 
-    /// Moves what fits into the ring: [`Backlog::flush`].
+    /// Moves as many messages as fit into the ring. See [`Backlog::flush`] for the return value.
     ///
     /// # Errors
-    /// The ring is corrupt.
+    /// Returns an error if the ring is corrupt.
     pub fn flush(&self, sender: &mut Sender) -> Result<bool, RingError> {
         self.backlog.lock().flush(sender)
     }
@@ -140,7 +142,7 @@ mod tests {
                 taken += 1;
             }
         }
-        assert_eq!(outbox.push(&(added, &filler)), Ok(()), "however full it is");
+        assert_eq!(outbox.push(&(added, &filler)), Ok(()), "push should ignore the queue limit");
         outbox.clear();
         assert!(outbox.flush(&mut sender).unwrap());
         assert!(receiver.try_recv::<(u64, Vec<u8>)>().unwrap().is_none());

@@ -1,4 +1,5 @@
-//! What the supervisor does with files for gatewayd, which may open none: it posts the certificates, and takes the lines of the audit log.
+//! File access that the supervisor performs for gatewayd, which is not allowed to open files. The supervisor publishes
+//! the certificates and receives the audit log lines.
 
 use crate::wire::{decode, encode};
 use nix::sys::memfd::{MFdFlags, memfd_create};
@@ -10,45 +11,47 @@ use std::marker::PhantomData;
 use std::os::fd::{BorrowedFd, OwnedFd};
 use std::os::unix::fs::FileExt;
 
-/// The variable with the descriptor of [`Certificates`].
+/// The environment variable that holds the descriptor for [`Certificates`].
 pub const CERTIFICATES_FD: &str = "MAREEDB_CERTIFICATES_FD";
-/// The variable with the pipe to the audit log.
+/// The environment variable that holds the descriptor of the audit log pipe.
 pub const AUDIT_FD: &str = "MAREEDB_AUDIT_FD";
-/// The variable with the descriptor of [`AuditProblem`].
+/// The environment variable that holds the descriptor for [`AuditProblem`].
 pub const AUDIT_PROBLEM_FD: &str = "MAREEDB_AUDIT_PROBLEM_FD";
-/// The variable with the listening socket for administration.
+/// The environment variable that holds the descriptor of the listening admin socket.
 pub const ADMIN_FD: &str = "MAREEDB_ADMIN_FD";
-/// The variable with a file in which gatewayd records whether the node has users, as a [`Posted`] `bool`.
+/// The environment variable that holds the descriptor of a file in which gatewayd records whether the node has users,
+/// as a [`SharedValue`] of `bool`.
 pub const USERS_MARKER_FD: &str = "MAREEDB_USERS_MARKER_FD";
-/// Bytes of the pipe to the audit log, if the system allows so many.
+/// Requested capacity of the audit log pipe, in bytes. The system limit may be lower.
 pub const AUDIT_PIPE_BYTES: i32 = 1 << 20;
 
-/// The last files of a node that were fit.
+/// The node's most recent valid certificate files.
 #[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Certificates {
-    /// The name for which they were checked.
+    /// The node name against which the files were validated.
     pub node: String,
-    /// When that was, in seconds since 1970.
+    /// The time of validation, in Unix seconds.
     pub checked_unix_s: u64,
-    /// `tls.file`
+    /// The content of `tls.file`.
     pub own: Vec<u8>,
-    /// `tls.public_file`
+    /// The content of `tls.public_file`.
     pub public: Option<Vec<u8>>,
-    /// Why those that are on the disk now are not taken.
+    /// The reason why the files currently on disk were rejected, if they were.
     pub problem: Option<String>,
 }
 
-/// Why the audit log cannot be written; `None`: it can.
+/// The reason why the audit log cannot be written, or `None` if it is writable.
 pub type AuditProblem = Option<String>;
 
-/// The descriptor that the supervisor has named in a variable; `None`: it has not.
+/// Duplicates the descriptor that the supervisor passed in an environment variable, if there is one.
 pub fn inherited(variable: &str) -> Option<OwnedFd> {
     let fd = std::env::var(variable).ok()?.parse().ok().filter(|fd| *fd > 2)?;
-    // SAFETY: the supervisor leaves it open for the life of this process, and it is only duplicated. A number that names nothing is an error of fcntl.
+    // SAFETY: the descriptor from the supervisor stays open for the lifetime of this process, and it is only duplicated
+    // here. If the number is not an open descriptor, `fcntl` returns an error.
     unsafe { BorrowedFd::borrow_raw(fd) }.try_clone_to_owned().ok()
 }
 
-/// A value in a memfd, behind its length and checksum. One process writes it, and another one looks from time to time.
+/// A value in a memfd, prefixed with its length and checksum. One process writes it and another polls it.
 pub struct Posted<T>(File, PhantomData<fn() -> T>);
 
 impl<T> From<OwnedFd> for Posted<T> {
@@ -58,10 +61,10 @@ impl<T> From<OwnedFd> for Posted<T> {
 }
 
 impl<T: Serialize + DeserializeOwned> Posted<T> {
-    /// Posts a first value. Also returns a descriptor that can only read.
+    /// Creates a memfd with an initial value. Also returns a read-only descriptor for it.
     ///
     /// # Errors
-    /// Memory or descriptors are short.
+    /// Returns an error if memory or descriptors cannot be allocated.
     pub fn new(value: &T) -> io::Result<(Posted<T>, OwnedFd)> {
         let fd = memfd_create(c"mareedb-posted", MFdFlags::MFD_CLOEXEC)?;
         let (reader, posted) = (crate::mapping::read_only(&fd)?, Posted::from(fd));
@@ -72,7 +75,7 @@ impl<T: Serialize + DeserializeOwned> Posted<T> {
     /// Replaces the value.
     ///
     /// # Errors
-    /// Memory is short.
+    /// Returns an error if the write fails, for example because memory is exhausted.
     pub fn write(&self, value: &T) -> io::Result<()> {
         let body = encode(value);
         let len = u32::try_from(body.len()).map_err(io::Error::other)?;
@@ -80,7 +83,7 @@ impl<T: Serialize + DeserializeOwned> Posted<T> {
         self.0.write_all_at(&[head.as_flattened(), &body].concat(), 0)
     }
 
-    /// `None`: it is being written.
+    /// Returns the value, or `None` if no intact value can be read, as during a concurrent write.
     pub fn read(&self) -> Option<T> {
         let mut head = [[0; 4]; 2];
         self.0.read_exact_at(head.as_flattened_mut(), 0).ok()?;

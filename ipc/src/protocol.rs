@@ -1,20 +1,21 @@
-//! The sleep and wake-up protocol of a ring: one side announces that its position moved, the other asks to be rung.
+//! The sleep and wake-up protocol of a ring. One side announces a new position, and the other requests a wake-up.
 //!
-//! Both directions of a ring are the same protocol: `tail` with `sleeping` (the consumer waits for records) and `head`
-//! with `waiting` (the producer waits for room, or for an acknowledgement).
+//! Both directions use the same protocol. `tail` pairs with `sleeping` (the consumer waits for records), and `head`
+//! pairs with `waiting` (the producer waits for free space or an acknowledgement).
 //!
 //! ```text
-//! announce:  position = value (Release)         arm:  flag = 1
-//!            fence SeqCst          (RING-5)           fence SeqCst          (RING-5)
-//!            flag == 1? take it and ring              position moved? lower the flag, look : sleep on the bell
+//! announce:  position = value (Release)        arm:  flag = 1
+//!            fence SeqCst (RING-5)                   fence SeqCst (RING-5)
+//!            if flag == 1: clear it and ring         if position moved (Acquire): clear the flag and poll
+//!                                                    else: sleep on the doorbell
 //! ```
 //!
-//! Of two sequentially consistent fences one comes first, so either the announcer sees the flag, or the other side sees
-//! the new position. Without the fences both may read the old value, and nobody wakes the sleeper.
+//! The two SeqCst fences are totally ordered, so either the announcer sees the flag or the other side sees the new
+//! position. Without the fences, both could read stale values and the wake-up would be lost.
 //!
-//! The protocol is written over a trait so that the very code that runs in a daemon is what the model checker explores
-//! (`model`, in ordinary `cargo test`). What the model leaves out: the bell is the model's own notification there, not a
-//! descriptor, and several rings that share a bell are one ring.
+//! The protocol is generic over a trait so that the model checker explores the production code (see `model`, which runs
+//! in `cargo test`). The model makes two simplifications: a doorbell is a loom notification instead of a descriptor,
+//! and rings that share a doorbell are treated as one ring.
 
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering, fence};
 
@@ -22,25 +23,26 @@ use std::sync::atomic::{AtomicU32, AtomicU64, Ordering, fence};
 pub(crate) trait Atomics {
     /// A position that one side writes.
     type Position;
-    /// A flag that one side raises and the other takes.
+    /// A flag that one side sets and the other consumes.
     type Flag;
-    /// Release store: whoever loads the value sees everything that was written before.
+    /// Stores a position with Release ordering. Pairs with the Acquire in `load`, so a thread that reads the value also
+    /// sees all earlier writes.
     fn publish(position: &Self::Position, value: u64);
-    /// Acquire load.
+    /// Loads a position with Acquire ordering. Pairs with the Release in `publish`.
     fn load(position: &Self::Position) -> u64;
     /// Sets a flag.
     fn raise(flag: &Self::Flag);
-    /// Clears one's own flag.
+    /// Clears the caller's own flag.
     fn lower(flag: &Self::Flag);
-    /// Whether the flag is up, cheaply: a read that leaves the cache line shared.
+    /// Returns whether the flag is set, using a plain load that keeps the cache line shared.
     fn is_up(flag: &Self::Flag) -> bool;
-    /// Clears the other side's flag, and returns whether it was up.
+    /// Clears the other side's flag and returns whether it was set.
     fn take(flag: &Self::Flag) -> bool;
-    /// The fence of RING-5.
+    /// Issues the SeqCst fence that RING-5 requires. The fence in `announce` pairs with the one in `arm`.
     fn fence();
 }
 
-/// The processor's own atomics, not the model checker's.
+/// The hardware atomics used in production, as opposed to the model checker's.
 pub(crate) enum Real {}
 
 impl Atomics for Real {
@@ -69,18 +71,20 @@ impl Atomics for Real {
     }
 }
 
-/// Publishes a position. `true`: the other side sleeps, ring its bell.
-#[must_use = "the other side sleeps until its bell is rung"]
+/// Publishes a position. Returns `true` if the other side requested a wake-up, in which case the caller must ring its
+/// doorbell.
+#[must_use = "the other side sleeps until its doorbell is rung"]
 pub(crate) fn announce<A: Atomics>(position: &A::Position, flag: &A::Flag, value: u64) -> bool {
     A::publish(position, value);
     A::fence();
     A::is_up(flag) && A::take(flag)
 }
 
-/// Asks to be rung. `moved` looks at the other side's position. `true`: it has not moved, sleep now.
+/// Requests a wake-up, then calls `moved` to check the other side's position. Returns `true` if the position has not
+/// moved and the caller may sleep.
 ///
 /// # Errors
-/// What `moved` says; the flag is then left up, which costs at most one needless ring.
+/// Propagates an error from `moved`. The flag then stays set, which causes at most one spurious wake-up.
 pub(crate) fn arm<A: Atomics, E>(flag: &A::Flag, moved: impl FnOnce() -> Result<bool, E>) -> Result<bool, E> {
     A::raise(flag);
     A::fence();
@@ -96,8 +100,9 @@ mod tests {
     use super::*;
     use std::convert::Infallible;
 
-    /// RING-5 on this processor: two threads meet in each round, one announces, the other arms. If it then sleeps, it must
-    /// have been rung. (Without the fence in [`Real`] this fails in those runs in which each thread has a core of its own.)
+    /// Checks RING-5 on real hardware. In each round, one thread announces while the other arms. If the arming thread
+    /// decides to sleep, the announcer must have decided to ring. Without the fence in [`Real`], this fails in runs
+    /// where each thread has its own core.
     #[test]
     fn ring_5_holds_on_this_machine() {
         const ROUNDS: u64 = 100_000;
@@ -112,7 +117,7 @@ mod tests {
                 }
             }
         };
-        // A different distance between the two in each round: somewhere they meet within a few nanoseconds.
+        // Vary the delay between the threads, so that in some rounds they race within a few nanoseconds.
         let spin = |steps: u64| {
             for _ in 0..steps {
                 std::hint::black_box(steps);
@@ -146,6 +151,6 @@ mod tests {
                 }
             }
         });
-        assert_eq!(asleep, 0, "RING-5: sleepers of {ROUNDS} that nobody wakes");
+        assert_eq!(asleep, 0, "RING-5: lost wake-ups in {ROUNDS} rounds");
     }
 }

@@ -1,4 +1,4 @@
-//! The consuming end of a ring.
+//! The consumer end of a ring.
 
 use crate::bell::Bell;
 use crate::protocol::{Real, announce, arm};
@@ -12,10 +12,11 @@ use serde::de::DeserializeOwned;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-/// The consuming end; one a ring, in one process at a time.
+/// The consumer end of a ring. Each ring has one consumer at a time.
 ///
-/// Receiving advances a private cursor; [`Receiver::release`] publishes how far everything is handled. A process that
-/// dies between the two is followed by one that receives the same messages again: at least once, in order.
+/// Receiving advances a private cursor, and [`Receiver::release`] publishes how far messages have been processed. If
+/// the process crashes in between, its successor receives the same messages again. Delivery is therefore in order and
+/// at least once.
 pub struct Receiver {
     ring: Ring,
     bell: Arc<Bell>,
@@ -27,48 +28,49 @@ pub struct Receiver {
 
 impl Receiver {
     pub(crate) fn attach(ring: Ring, bell: Arc<Bell>) -> Result<Receiver, RingError> {
-        // RING-7.
+        // RING-7: every attach increments the counter.
         let attachment = ring.map.word(AT_RECEIVER_ATTACHMENT).fetch_add(1, Ordering::AcqRel).wrapping_add(1);
         let head = ring.head();
         let mut receiver = Receiver { bell, attachment, head, cursor: head, tail: head, ring };
         if !head.is_multiple_of(8) || head > POSITION_MAX {
-            return Err(receiver.ring.corrupt(receiver.ring.link.to, format!("head {head} is no position")));
+            return Err(receiver.ring.corrupt(receiver.ring.link.to, format!("invalid head position {head}")));
         }
         receiver.tail()?;
         Ok(receiver)
     }
 
-    /// This side's attachment: how often a receiver attached to this ring.
+    /// Returns the number of times a receiver has attached to this ring, including this one.
     pub fn attachment(&self) -> u64 {
         self.attachment
     }
-    /// Generation of the ring: another one means other memory.
+    /// Returns the ring's generation, which changes when its memory is replaced.
     pub fn generation(&self) -> RandomId {
         self.ring.generation
     }
-    /// Position up to which all messages are released.
+    /// Returns the position up to which all messages have been released.
     pub fn head(&self) -> u64 {
         self.head
     }
-    /// Position up to which messages were received.
+    /// Returns the position up to which messages have been received.
     pub fn cursor(&self) -> u64 {
         self.cursor
     }
 
-    /// The producer's published tail.
+    /// Loads the producer's published tail.
     ///
     /// # Errors
-    /// It goes back, is misaligned, or is further from the head than the ring is long.
+    /// Returns an error if the tail moved backwards, is misaligned or is more than the ring's capacity ahead of the
+    /// head.
     pub fn tail(&mut self) -> Result<u64, RingError> {
         let tail = self.ring.tail_after(self.tail, self.head)?;
         self.tail = tail;
         Ok(tail)
     }
 
-    /// The next message and the end position of its record; `None`: there is none now.
+    /// Returns the next message and the end position of its record, or `None` if no message is available.
     ///
     /// # Errors
-    /// The ring is corrupt, or a whole record is no `T`.
+    /// Returns an error if the ring is corrupt or an intact record does not decode as `T`.
     pub fn try_recv<T: DeserializeOwned>(&mut self) -> Result<Option<(T, u64)>, RingError> {
         let Some((bytes, end)) = self.try_recv_encoded()? else {
             return Ok(None);
@@ -77,10 +79,10 @@ impl Receiver {
         Ok(Some((message, end)))
     }
 
-    /// [`Receiver::try_recv`] without decoding.
+    /// Like [`Receiver::try_recv`], but does not decode the message.
     ///
     /// # Errors
-    /// The ring is corrupt.
+    /// Returns an error if the ring is corrupt.
     pub fn try_recv_encoded(&mut self) -> Result<Option<(Bytes, u64)>, RingError> {
         if self.cursor == self.tail && self.tail()? == self.cursor {
             return Ok(None);
@@ -89,16 +91,16 @@ impl Receiver {
         let at = self.cursor;
         let available = self.tail - at;
         if available < RECORD_HEADER_BYTES as u64 {
-            return Err(corrupt(format!("{available} bytes of a record at {at}")));
+            return Err(corrupt(format!("record at {at} is truncated to {available} bytes")));
         }
         let header = self.ring.read_header(at);
         let position = u64::from_le_bytes(header[..8].try_into().expect("8 bytes"));
-        // RING-3: the length is read once; what is checked is what is used.
+        // RING-3: read the length only once, so that the validated value is the one that is used.
         let len = u32::from_le_bytes(header[8..12].try_into().expect("4 bytes")) as usize;
         let crc = u32::from_le_bytes(header[12..].try_into().expect("4 bytes"));
         if position != at || len > self.ring.max_message() || record_bytes(len) > available {
             return Err(corrupt(format!(
-                "record at {at} claims position {position} and {len} bytes, {available} are there"
+                "record at {at} claims position {position} and {len} bytes, with {available} bytes available"
             )));
         }
         let payload = self.ring.read(at + RECORD_HEADER_BYTES as u64, len);
@@ -109,11 +111,11 @@ impl Receiver {
         Ok(Some((Bytes::from(payload), self.cursor)))
     }
 
-    /// Says that everything before `upto` is handled: the room is the producer's again. A producer that waits for
-    /// progress is woken.
+    /// Marks all messages before `upto` as processed and returns their space to the producer. Wakes the producer if it
+    /// is waiting for progress. `upto` must be the end position of a record.
     ///
     /// # Panics
-    /// `upto` goes back, beyond what was received, or is no end position of a record.
+    /// Panics if `upto` is before the head, past the cursor or misaligned.
     pub fn release(&mut self, upto: u64) {
         assert!(
             upto >= self.head && upto <= self.cursor && upto.is_multiple_of(8),
@@ -131,10 +133,11 @@ impl Receiver {
         }
     }
 
-    /// Announces that this side goes to sleep. `true`: nothing is there, sleep on the own bell; `false`: receive first.
+    /// Requests a wake-up for the next message. Returns `true` if the caller may sleep on its doorbell, and `false` if
+    /// a message is already available.
     ///
     /// # Errors
-    /// As [`Receiver::tail`].
+    /// Returns an error if the tail is corrupt. See [`Receiver::tail`].
     pub fn arm(&mut self) -> Result<bool, RingError> {
         let mut found = None;
         let Receiver { ring, .. } = self;

@@ -1,16 +1,16 @@
-//! The layout of a ring, and what both ends check of it.
+//! The memory layout of a ring, and the validation that both ends perform.
 
 use crate::mapping::Mapping;
 use crate::protocol::{Atomics, Real};
 use crate::topology::LinkId;
 use crate::wire::{RandomId, WireError};
 
-/// The header page in front of the data.
+/// Size of the header page that precedes the data.
 pub(crate) const HEADER_BYTES: usize = 4096;
 pub(crate) const MAGIC: u64 = u64::from_le_bytes(*b"MAREERNG");
 pub(crate) const AT_MAGIC: usize = 0;
 pub(crate) const AT_GENERATION: usize = 16;
-// Each word that one side writes and the other reads has cache lines of its own.
+// Each word that one side writes and the other reads has its own cache lines, to avoid false sharing.
 pub(crate) const AT_TAIL: usize = 128;
 pub(crate) const AT_HEAD: usize = 256;
 pub(crate) const AT_SLEEPING: usize = 384;
@@ -18,40 +18,40 @@ pub(crate) const AT_WAITING: usize = 512;
 pub(crate) const AT_SENDER_ATTACHMENT: usize = 640;
 pub(crate) const AT_RECEIVER_ATTACHMENT: usize = 768;
 
-/// Memory is given back in pages of this size, or of the machine's when those are larger.
+/// The granularity at which memory is returned to the kernel, unless the system page size is larger.
 pub(crate) const PAGE_BYTES: u64 = 4096;
-/// The largest valid position. None gets there in the life of a machine, so a larger one is corruption. Keeps sums of positions
-/// and lengths far from overflow.
+/// The largest valid position. No ring reaches it within a machine's lifetime, so a larger value indicates corruption.
+/// The bound also keeps sums of positions and lengths from overflowing.
 pub(crate) const POSITION_MAX: u64 = 1 << 62;
-const _: () = assert!(AT_HEAD.abs_diff(AT_TAIL) >= 128, "each word has its own cache lines");
+const _: () = assert!(AT_HEAD.abs_diff(AT_TAIL) >= 128, "head and tail must not share a cache line");
 
-/// position u64, length u32, crc u32.
+/// Size of a record header: position (`u64`), length (`u32`) and CRC (`u32`).
 pub(crate) const RECORD_HEADER_BYTES: usize = 16;
 
-/// Why an operation on a ring failed.
+/// An error from a ring operation.
 #[derive(Debug, thiserror::Error)]
 pub enum RingError {
-    /// Shared memory holds what no correct peer writes: both ends need a new link.
+    /// The shared memory contains data that a correct peer would never write. Both ends need a new link.
     #[error("link {link} is corrupt, written by {}: {what}", .blame)]
     Corrupt {
         /// The link with the corrupt ring.
         link: LinkId,
-        /// Who wrote the bad word.
+        /// The process that wrote the invalid data.
         blame: crate::Role,
-        /// What was found.
+        /// A description of the corruption.
         what: String,
     },
-    /// A message beyond [`crate::Sender::max_message`].
-    #[error("a message of {bytes} bytes on link {link}, which takes at most {max}")]
+    /// The message is larger than [`crate::Sender::max_message`].
+    #[error("a message of {bytes} bytes exceeds the limit of {max} bytes on link {link}")]
     TooLarge {
-        /// The link that the message was for.
+        /// The destination link.
         link: LinkId,
-        /// Bytes of the message.
+        /// The message size in bytes.
         bytes: usize,
-        /// Bytes of the largest message.
+        /// The maximum message size in bytes.
         max: usize,
     },
-    /// A record that is whole and does not decode: a bug of the peer.
+    /// An intact record cannot be decoded, which indicates a bug in the peer.
     #[error("link {link}: {source}")]
     Decode {
         /// The link that the record came from.
@@ -69,22 +69,22 @@ pub(crate) struct Ring {
 }
 
 impl Ring {
-    /// `capacity` and `generation` come from the supervisor, never from the memory that a peer can write: the memory must
-    /// agree with them (RING-4).
+    /// Opens a ring and validates its header. `capacity` and `generation` must come from the supervisor, never from
+    /// memory that a peer can write, and the memory must match them (RING-4).
     pub(crate) fn open(map: Mapping, link: LinkId, capacity: u64, generation: RandomId) -> Result<Ring, RingError> {
         let ring = Ring { generation, map, link, capacity };
         let magic = ring.load(AT_MAGIC);
         if magic != MAGIC {
-            return Err(ring.corrupt(crate::Role::Supervisor, format!("magic {magic:#x}")));
+            return Err(ring.corrupt(crate::Role::Supervisor, format!("invalid magic number {magic:#x}")));
         }
         let found = read_generation(&ring.map);
         if found != generation {
-            return Err(ring.corrupt(crate::Role::Supervisor, format!("generation {found}, {generation} expected")));
+            return Err(ring.corrupt(crate::Role::Supervisor, format!("generation {found}, expected {generation}")));
         }
         Ok(ring)
     }
 
-    /// Writes the header of fresh memory. Done once, by the supervisor, before anybody else maps it.
+    /// Writes the header of a new ring. The supervisor calls this once, before any other process maps the ring.
     pub(crate) fn format(map: &Mapping, generation: RandomId) {
         map.write(AT_GENERATION, &generation.0.to_le_bytes());
         map.word(AT_MAGIC).store(MAGIC, std::sync::atomic::Ordering::Release);
@@ -94,7 +94,8 @@ impl Ring {
         Real::load(self.map.word(at))
     }
 
-    /// The consumer's head, RING-3: aligned, not behind `seen`, not beyond `published`, at most a ring behind it.
+    /// Loads and validates the consumer's head (RING-3). It must be aligned, between `seen` and `published`, and at
+    /// most one capacity behind `published`.
     pub(crate) fn head_after(&self, seen: u64, published: u64) -> Result<u64, RingError> {
         let head = self.head();
         let valid = head >= seen && head <= published && head.is_multiple_of(8) && published - head <= self.capacity;
@@ -102,17 +103,18 @@ impl Ring {
             return Ok(head);
         }
         Err(self
-            .corrupt(self.link.to, format!("head {head} after {seen}, tail {published}, capacity {}", self.capacity)))
+            .corrupt(self.link.to, format!("invalid head {head}: previous head {seen}, tail {published}, capacity {}", self.capacity)))
     }
 
-    /// The producer's tail, RING-3: aligned, not behind `seen`, at most a ring beyond `head` (which is not beyond `seen`).
+    /// Loads and validates the producer's tail (RING-3). It must be aligned, at least `seen`, and at most one capacity
+    /// ahead of `head`. The caller guarantees `head <= seen`.
     pub(crate) fn tail_after(&self, seen: u64, head: u64) -> Result<u64, RingError> {
         let tail = self.tail();
         let valid = tail >= seen && tail.is_multiple_of(8) && tail <= POSITION_MAX && tail - head <= self.capacity;
         if valid {
             return Ok(tail);
         }
-        Err(self.corrupt(self.link.from, format!("tail {tail} after {seen}, head {head}, capacity {}", self.capacity)))
+        Err(self.corrupt(self.link.from, format!("invalid tail {tail}: previous tail {seen}, head {head}, capacity {}", self.capacity)))
     }
 
     pub(crate) fn tail(&self) -> u64 {
@@ -130,18 +132,18 @@ impl Ring {
         usize::try_from(self.capacity / 4).expect("rings fit into memory") - RECORD_HEADER_BYTES
     }
 
-    /// Offset of a position in the data, and the bytes from there to the end.
+    /// Returns the offset of `position` in the data area and the number of bytes before the ring wraps.
     fn locate(&self, position: u64) -> (usize, usize) {
         let at = usize::try_from(position & (self.capacity - 1)).expect("rings fit into memory");
         let room = usize::try_from(self.capacity).expect("rings fit into memory") - at;
         (at, room)
     }
 
-    /// Copies bytes in at a position, around the end.
+    /// Copies `bytes` into the ring at `position`, wrapping around if necessary.
     #[inline]
     pub(crate) fn write(&self, position: u64, bytes: &[u8]) {
         let (at, room) = self.locate(position);
-        // Nearly always: then a header's length is known here, and its copy is two stores.
+        // This is the common case. A header's length is known here at compile time, so its copy becomes two stores.
         if bytes.len() <= room {
             self.map.write(HEADER_BYTES + at, bytes);
             return;
@@ -151,7 +153,7 @@ impl Ring {
         self.map.write(HEADER_BYTES, second);
     }
 
-    /// Returns the memory of the whole pages between two positions to the kernel, around the end.
+    /// Returns the whole pages between two positions to the kernel, wrapping around if necessary.
     pub(crate) fn free_pages(&self, from: u64, to: u64) {
         let (from, to) = (from.next_multiple_of(PAGE_BYTES), to & !(PAGE_BYTES - 1));
         if from >= to {
@@ -166,7 +168,7 @@ impl Ring {
         }
     }
 
-    /// Copies a record's header out from a position, around the end.
+    /// Copies the record header at `position` out of the ring, wrapping around if necessary.
     #[inline]
     pub(crate) fn read_header(&self, position: u64) -> [u8; RECORD_HEADER_BYTES] {
         let mut header = [0; RECORD_HEADER_BYTES];
@@ -181,7 +183,7 @@ impl Ring {
         header
     }
 
-    /// Copies `len` bytes out from a position, around the end.
+    /// Copies `len` bytes at `position` out of the ring, wrapping around if necessary.
     pub(crate) fn read(&self, position: u64, len: usize) -> Vec<u8> {
         let (at, room) = self.locate(position);
         let mut bytes = Vec::with_capacity(len);
@@ -199,27 +201,28 @@ fn read_generation(map: &Mapping) -> RandomId {
     RandomId(u128::from_le_bytes(bytes))
 }
 
-/// Bytes that a record with `len` payload bytes takes.
+/// Returns the size of a record with a payload of `len` bytes, including header and padding.
 pub(crate) fn record_bytes(len: usize) -> u64 {
     (RECORD_HEADER_BYTES + len).next_multiple_of(8) as u64
 }
 
-/// Without it 16 zero bytes at position 0 would be a valid record.
+/// Prevents 16 zero bytes at position 0 from forming a valid record.
 const CHECKSUM_SALT: u32 = 0x4D41_5245;
 
-/// The checksum of a record: CRC-32C of the payload, with the absolute position and length as initial value, so that a
-/// record of an earlier lap never validates.
+/// Computes a record's checksum: the CRC-32C of the payload, seeded with the absolute position and the length so that a
+/// record from an earlier lap never validates.
 ///
-/// They are the initial value and not hashed as bytes, since a second run over so few bytes costs as much as one over a short
-/// message. Different initial values give different sums for the same bytes, and the position is compared anyway.
+/// Position and length form the seed instead of being hashed, because a second CRC pass would cost as much as hashing a
+/// short message. Different seeds give different checksums for the same bytes, and the position is also compared
+/// directly.
 pub(crate) fn checksum(position: u64, payload: &[u8]) -> u32 {
     crc32c::crc32c_append(first_sum(position, payload.len()), payload)
 }
 
-/// The initial value of a checksum.
+/// Returns the initial value of a record's checksum.
 pub(crate) fn first_sum(position: u64, len: usize) -> u32 {
     let len = u32::try_from(len).expect("messages are bounded");
-    // Positions are multiples of 8. Both halves are meant.
+    // Positions are multiples of 8. The truncation is intended: it folds both halves into 32 bits.
     #[allow(clippy::cast_possible_truncation)]
     let folded = (position >> 3) as u32 ^ (position >> 35) as u32;
     folded ^ len.rotate_left(16) ^ CHECKSUM_SALT

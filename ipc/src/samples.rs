@@ -1,29 +1,30 @@
-//! Memory for what gatewayd remembers of the node: slots of one size that belong to the supervisor, so that the last days outlive gatewayd.
+//! Storage for gatewayd's samples of node statistics. The supervisor owns the fixed-size slots, so that several days of
+//! history survive a gatewayd restart.
 //!
-//! Only gatewayd reads and writes them. They are read and written as a file and never mapped: where memory is short the kernel refuses a
-//! write, and nothing is lost but that sample.
+//! Only gatewayd accesses the slots. It uses file I/O instead of a mapping, so that under memory pressure a write fails
+//! and only that sample is lost.
 
 use std::fs::File;
 use std::io;
 use std::os::fd::OwnedFd;
 use std::os::unix::fs::FileExt;
 
-/// A series of samples: one slot for each span of time.
+/// A time series with one slot per interval.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub enum Series {
-    /// Ten minutes, a second each.
+    /// Ten minutes at one-second resolution.
     Seconds,
-    /// Six hours, ten seconds each.
+    /// Six hours at ten-second resolution.
     TenSeconds,
-    /// Seven days, five minutes each.
+    /// Seven days at five-minute resolution.
     FiveMinutes,
 }
 
 impl Series {
-    /// All of them.
+    /// All series.
     pub const ALL: [Series; 3] = [Series::Seconds, Series::TenSeconds, Series::FiveMinutes];
 
-    /// Milliseconds that a slot stands for.
+    /// Returns the length of one interval in milliseconds.
     pub fn step_ms(self) -> u64 {
         match self {
             Series::Seconds => 1_000,
@@ -32,7 +33,7 @@ impl Series {
         }
     }
 
-    /// Number of slots.
+    /// Returns the number of slots.
     pub fn slots(self) -> u64 {
         match self {
             Series::Seconds => 600,
@@ -41,20 +42,20 @@ impl Series {
         }
     }
 
-    /// Slots of the series before it.
+    /// Returns the index of the first slot of this series within the store.
     fn first_slot(self) -> u64 {
         let before = Series::ALL.iter().take_while(|series| **series != self);
         before.map(|series| series.slots()).sum()
     }
 }
 
-/// Bytes of a slot: number of the span, length and checksum, then the sample.
+/// Size of a slot, which holds the interval number, length, checksum and sample.
 const SLOT_BYTES: usize = 416;
 const HEADER_BYTES: usize = 16;
-/// The longest sample.
+/// Maximum size of a sample, in bytes.
 pub const SAMPLE_BYTES_MAX: usize = SLOT_BYTES - HEADER_BYTES;
 
-/// Bytes of the memory.
+/// Returns the total size of the store in bytes.
 pub(crate) fn memory_bytes() -> u64 {
     Series::ALL.iter().map(|series| series.slots()).sum::<u64>() * SLOT_BYTES as u64
 }
@@ -70,10 +71,10 @@ impl SampleStore {
         SampleStore { memory: memory.into() }
     }
 
-    /// Keeps the sample of a span, by the span's number since 1970, in place of the oldest one.
+    /// Stores the sample for an interval, overwriting the oldest sample. Intervals are numbered from the Unix epoch.
     ///
     /// # Errors
-    /// It is too long, or the kernel has no memory.
+    /// Returns an error if the sample is too large or memory is exhausted.
     pub fn put(&self, series: Series, span: u64, sample: &[u8]) -> io::Result<()> {
         if sample.len() > SAMPLE_BYTES_MAX {
             return Err(io::ErrorKind::FileTooLarge.into());
@@ -87,7 +88,7 @@ impl SampleStore {
         self.memory.write_all_at(&slot, slot_at(series, span))
     }
 
-    /// The samples of these spans, in order. Spans without one are left out.
+    /// Returns the samples for the given intervals in order, skipping intervals that have none.
     pub fn read(&self, series: Series, spans: std::ops::Range<u64>) -> Vec<(u64, Vec<u8>)> {
         let from = spans.start.max(spans.end.saturating_sub(series.slots()));
         let mut slot = [0; SLOT_BYTES];

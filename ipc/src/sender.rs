@@ -1,4 +1,4 @@
-//! The producing end of a ring.
+//! The producer end of a ring.
 
 use crate::bell::Bell;
 use crate::protocol::{Real, announce, arm};
@@ -13,18 +13,19 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-/// Bytes after which, or after a quarter of the ring, the memory of released records is returned to the kernel. Otherwise a ring
-/// would cost its whole capacity for ever once it has wrapped around.
+/// The memory of released records is returned to the kernel each time this many bytes have been written, or a quarter
+/// of the ring if that is less. Otherwise a ring would occupy its full capacity once it had wrapped.
 const GIVE_BACK_BYTES: u64 = 512 << 10;
-/// Who writes so many in a shorter time needs the memory again at once: each page would cost two page faults a lap.
+/// A ring that completes a reclaim interval within this time is busy and retains its memory. Reclaiming it would cost
+/// two page faults per page and lap.
 const FAST: Duration = Duration::from_secs(1);
-/// The memory that was kept is returned when the ring is slower for so long.
+/// Retained memory is returned once the ring has not completed a reclaim interval for this long.
 const KEEP: Duration = Duration::from_millis(1_500);
 
-/// The producing end; one a ring, in one process at a time.
+/// The producer end of a ring. Each ring has one producer at a time.
 ///
-/// Messages become visible by [`Sender::publish`]. What a process has not published when it dies is gone: its next run goes on at
-/// the published tail.
+/// Messages become visible to the consumer on [`Sender::publish`]. If the process crashes, its unpublished messages are
+/// lost and its successor continues at the published tail.
 pub struct Sender {
     ring: Ring,
     bell: Arc<Bell>,
@@ -32,13 +33,13 @@ pub struct Sender {
     published: u64,
     written: u64,
     head: u64,
-    /// Position up to which memory was given back.
+    /// The position up to which memory has been returned to the kernel.
     given_back: u64,
-    /// Position at which memory is given back next, unless that is reached fast.
+    /// The position at which memory is next reclaimed, unless the ring is busy.
     give_back_at: u64,
-    /// When the last such position was reached.
+    /// The time at which the previous reclaim position was reached.
     reached: Instant,
-    /// Whether memory of released records was kept there.
+    /// Whether the ring may hold memory that still has to be reclaimed.
     keeps: bool,
     may_keep: bool,
     scratch: Vec<u8>,
@@ -46,12 +47,12 @@ pub struct Sender {
 
 impl Sender {
     pub(crate) fn attach(ring: Ring, bell: Arc<Bell>, may_keep: bool) -> Result<Sender, RingError> {
-        // RING-7.
+        // RING-7: every attach increments the counter.
         let attachment = ring.map.word(AT_SENDER_ATTACHMENT).fetch_add(1, Ordering::AcqRel).wrapping_add(1);
         let published = ring.tail();
         let mut sender = Sender {
             head: 0,
-            // The previous run may have left up to a lap.
+            // The previous run may have left up to one lap unreclaimed.
             given_back: published.saturating_sub(ring.capacity),
             give_back_at: published.saturating_add(GIVE_BACK_BYTES.min(ring.capacity / 4)),
             reached: now(),
@@ -65,65 +66,65 @@ impl Sender {
             ring,
         };
         if !published.is_multiple_of(8) || published > POSITION_MAX {
-            return Err(sender.ring.corrupt(sender.ring.link.from, format!("tail {published} is no position")));
+            return Err(sender.ring.corrupt(sender.ring.link.from, format!("invalid tail position {published}")));
         }
         sender.head()?;
         Ok(sender)
     }
 
-    /// This side's attachment: how often a sender attached to this ring.
+    /// Returns the number of times a sender has attached to this ring, including this one.
     pub fn attachment(&self) -> u64 {
         self.attachment
     }
-    /// Generation of the ring: another one means other memory.
+    /// Returns the ring's generation, which changes when its memory is replaced.
     pub fn generation(&self) -> RandomId {
         self.ring.generation
     }
-    /// Bytes of records that the ring holds.
+    /// Returns the ring's capacity in bytes.
     pub fn capacity(&self) -> u64 {
         self.ring.capacity
     }
-    /// The longest message, in bytes.
+    /// Returns the maximum message size in bytes.
     pub fn max_message(&self) -> usize {
         self.ring.max_message()
     }
-    /// Position up to which messages are published.
+    /// Returns the position up to which messages have been published.
     pub fn tail(&self) -> u64 {
         self.published
     }
-    /// Position up to which messages were sent, published or not.
+    /// Returns the position up to which messages have been written, including unpublished ones.
     pub fn written(&self) -> u64 {
         self.written
     }
 
-    /// Sends a message and returns the end position of its record; `None`: no room now. Invisible until
-    /// [`Sender::publish`].
+    /// Writes a message and returns the end position of its record, or `None` if the ring is full. The message is
+    /// invisible to the consumer until [`Sender::publish`] is called.
     ///
     /// # Errors
-    /// The message is too large, or the consumer's head is corrupt.
+    /// Returns an error if the message is too large or the consumer's head is corrupt.
     pub fn try_send<T: Serialize>(&mut self, message: &T) -> Result<Option<u64>, RingError> {
         let mut scratch = std::mem::take(&mut self.scratch);
         scratch.clear();
         encode_into(message, &mut scratch);
         let sent = self.try_send_encoded(&scratch);
-        // A rare large message must not pin its buffer for ever.
+        // Do not let an occasional large message pin a large buffer.
         scratch.shrink_to(256 << 10);
         self.scratch = scratch;
         sent
     }
 
-    /// [`Sender::try_send`] of a message in its encoding.
+    /// Like [`Sender::try_send`], but takes encoded bytes.
     ///
     /// # Errors
-    /// As [`Sender::try_send`].
+    /// Returns an error if the message is too large or the consumer's head is corrupt.
     pub fn try_send_encoded(&mut self, bytes: &[u8]) -> Result<Option<u64>, RingError> {
         self.try_send_parts(bytes.len(), std::iter::once(bytes))
     }
 
-    /// [`Sender::try_send`] of a message whose parts are encoded.
+    /// Like [`Sender::try_send`], but takes an [`Encoded`] message, which may have several parts.
     ///
     /// # Errors
-    /// As [`Sender::try_send`].
+    /// Returns an error if the message is too large or the consumer's head is corrupt.
     pub fn try_send_message(&mut self, message: &Encoded) -> Result<Option<u64>, RingError> {
         match message.whole() {
             Some(bytes) => self.try_send_encoded(bytes),
@@ -155,7 +156,7 @@ impl Sender {
             if !is_fast {
                 self.give_back()?;
             }
-            // Also a backlog, which is given back when its consumer has handled it.
+            // A backlog also counts, because its memory must be reclaimed after the consumer has processed it.
             self.keeps = is_fast || self.written - self.head > GIVE_BACK_BYTES;
         }
         let mut header = [0; RECORD_HEADER_BYTES];
@@ -174,36 +175,37 @@ impl Sender {
         Ok(Some(self.written))
     }
 
-    /// Returns the memory of the records that were released since the last call to the kernel. Only the producer may (RING-10).
+    /// Frees the memory of the records released since the last call. Only the producer may do this (RING-10).
     fn give_back(&mut self) -> Result<(), RingError> {
         let head = self.head()?;
-        // What is older than a lap has been overwritten.
+        // Records more than one lap old have already been overwritten.
         let from = self.given_back.max(self.written.saturating_sub(self.ring.capacity));
         self.ring.free_pages(from, head);
-        // A page that is released in part is left for the next time.
+        // A partly released page is left for the next call.
         self.given_back = head & !(PAGE_BYTES - 1);
         Ok(())
     }
 
-    /// Whether [`Sender::rest`] has to be called in a second.
+    /// Returns whether the ring retains memory. If so, call [`Sender::reclaim_if_idle`] again in a second.
     pub fn keeps_memory(&self) -> bool {
         self.keeps
     }
 
-    /// Returns memory that was kept while the ring was fast, once it no longer is. To be called now and then, also when nothing is sent.
+    /// Frees retained memory once the ring is no longer busy. Call this periodically, even when nothing is being sent.
     ///
     /// # Errors
-    /// As [`Sender::head`].
+    /// Returns an error if the head is corrupt. See [`Sender::head`].
     pub fn rest(&mut self) -> Result<(), RingError> {
         if self.keeps && now().saturating_duration_since(self.reached) >= KEEP {
             self.give_back()?;
-            // What its consumer has not handled yet is given back later.
+            // Records that the consumer has not released yet are reclaimed by a later call.
             self.keeps = self.head < self.written;
         }
         Ok(())
     }
 
-    /// Makes all messages sent visible, which are whole by then (RING-1), and wakes the consumer if it sleeps.
+    /// Makes all written messages visible and wakes the consumer if it is asleep. Each record is complete before the
+    /// tail covers it (RING-1).
     pub fn publish(&mut self) {
         if self.written == self.published {
             return;
@@ -215,32 +217,35 @@ impl Sender {
         }
     }
 
-    /// The consumer's head: on a log lane, everything before it is durable.
+    /// Loads the consumer's head. On a log channel, everything before the head is durable.
     ///
     /// # Errors
-    /// The head goes back, is misaligned, or lies beyond the tail.
+    /// Returns an error if the head moved backwards, is misaligned or is past the tail.
     pub fn head(&mut self) -> Result<u64, RingError> {
         let head = self.ring.head_after(self.head, self.published)?;
         self.head = head;
         Ok(head)
     }
 
-    /// Bytes between head and what was sent.
+    /// Returns the number of bytes that have been written but not released.
     ///
     /// # Errors
-    /// As [`Sender::head`].
+    /// Returns an error if the head is corrupt. See [`Sender::head`].
     pub fn used(&mut self) -> Result<u64, RingError> {
         Ok(self.written - self.head()?)
     }
 
-    /// Asks to be rung when the head moves beyond `seen_head`. `true`: it has not, sleep on the own bell; `false`: look
-    /// again now. Publishes what was sent: room never comes while the consumer cannot see what fills it.
+    /// Requests a wake-up for when the head advances past `seen_head`. Returns `true` if the caller may sleep on its
+    /// doorbell, and `false` if the head has already advanced.
     ///
-    /// `seen_head` must have been read *before* whatever was tried in vain ([`Sender::try_send`], completing what is
-    /// acknowledged): a head that moved since then has to be looked at, not slept on.
+    /// This also publishes all written messages, because the consumer cannot release records that it cannot see.
+    ///
+    /// `seen_head` must have been read *before* the attempt that made no progress (calling [`Sender::try_send`], or
+    /// completing acknowledged operations). Otherwise the caller could sleep through an advance that happened during
+    /// the attempt.
     ///
     /// # Errors
-    /// As [`Sender::head`].
+    /// Returns an error if the head is corrupt. See [`Sender::head`].
     pub fn arm_progress(&mut self, seen_head: u64) -> Result<bool, RingError> {
         self.publish();
         let mut found = None;
@@ -303,15 +308,15 @@ mod tests {
         number.to_le_bytes().repeat(len / 8)
     }
 
-    /// As if so much time had passed.
+    /// Simulates the passage of `time`.
     fn pass(sender: &mut Sender, time: Duration) {
         sender.reached -= time;
     }
 
-    /// RING-10: only the memory of released records is given back, in a ring that is nearly empty, half full and full.
+    /// RING-10: only the memory of released records is reclaimed, whether the ring is nearly empty, half full or full.
     #[test]
     fn a_slow_ring_costs_what_is_in_it_and_loses_nothing() {
-        // One that may not keep anything is as good as slow.
+        // A ring that may not retain memory behaves like a slow one.
         for (backlog, may_keep) in [(0, true), (CAPACITY / 2, true), (CAPACITY, true), (0, false)] {
             let memory = Memory::new();
             let mut sender = Sender::attach(memory.ring(), bell(), may_keep).unwrap();
@@ -335,7 +340,7 @@ mod tests {
                 }
                 largest = largest.max(memory.bytes());
                 if sent.is_multiple_of(700) {
-                    // As after a restart.
+                    // Simulate a restart.
                     sender = Sender::attach(memory.ring(), bell(), may_keep).unwrap();
                 }
             }
@@ -344,7 +349,7 @@ mod tests {
         }
     }
 
-    /// RING-10, and no page is faulted in twice.
+    /// RING-10: a busy ring does not fault in any page twice.
     #[test]
     fn a_fast_ring_keeps_its_memory_until_it_is_slower() {
         let memory = Memory::new();
@@ -365,19 +370,19 @@ mod tests {
         assert!(memory.bytes() >= CAPACITY);
         pass(&mut sender, KEEP);
         sender.rest().unwrap();
-        // The header, and the page that is written next.
+        // Only the header and the next page to be written remain.
         assert!(memory.bytes() <= 3 * PAGE_BYTES, "{}", memory.bytes());
         send(&mut sender);
     }
 
-    /// RING-10: what its consumer handles only after the ring has come to rest is given back, too.
+    /// RING-10: memory is also reclaimed if the consumer releases it after the producer has gone idle.
     #[test]
     fn a_ring_gives_memory_back_that_is_released_after_it_came_to_rest() {
         for may_keep in [true, false] {
             let memory = Memory::new();
             let mut sender = Sender::attach(memory.ring(), bell(), may_keep).unwrap();
             let mut receiver = Receiver::attach(memory.ring(), bell()).unwrap();
-            // A burst that the consumer, whose disk stalls, does not handle.
+            // Send a burst that the consumer does not process, as during a disk stall.
             while sender.try_send_encoded(&message(9)).unwrap().is_some() {
                 sender.reached = now();
             }

@@ -1,4 +1,4 @@
-//! Records on the status boards.
+//! The records stored on status pages.
 
 use crate::topology::{LinkId, Role};
 use crate::wire::{GroupId, RandomId};
@@ -7,124 +7,124 @@ use serde::{Deserialize, Serialize};
 /// State of a daemon, as the supervisor sees it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum DaemonState {
-    /// It runs and beats.
+    /// The daemon is running and sending heartbeats.
     Running,
-    /// It has ended, or is being killed, and will be started again.
+    /// The daemon has exited or is being killed, and will be restarted.
     Restarting,
-    /// It is being killed, since it had no heartbeat for too long.
+    /// The daemon is being killed because its heartbeat timed out.
     Hung,
-    /// It has ended, and the node shuts down.
+    /// The daemon has exited and the node is shutting down.
     Failed,
 }
 
-/// A daemon, as the supervisor sees it.
+/// The supervisor's view of a daemon.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DaemonStatus {
     /// The daemon's role.
     pub role: Role,
-    /// Whether it runs, and beats.
+    /// The daemon's lifecycle state.
     pub state: DaemonState,
-    /// Process id; 0 while it does not run.
+    /// The process id, or 0 if the daemon is not running.
     pub pid: u32,
-    /// Number of its starts under this supervisor.
+    /// Number of times this supervisor has started the daemon.
     pub starts: u64,
-    /// Start of its current run, or of the last one.
+    /// Start time of the current or most recent run.
     pub started_unix_ms: u64,
-    /// Number of its starts but the first.
+    /// Number of starts after the first.
     pub restarts: u64,
-    /// Resident memory; 0 until it is measured.
+    /// Resident memory, or 0 if not yet measured.
     pub rss_bytes: u64,
-    /// Share of a processor that its busiest thread used lately, in thousandths.
+    /// Recent CPU usage of the busiest thread, in thousandths of a core.
     pub busiest_thread: u32,
-    /// Time since its last heartbeat.
+    /// Time since the last heartbeat.
     pub heartbeat_age_ms: u64,
-    /// How its last run ended; `None`: none has.
+    /// The daemon's most recent exit, if any.
     pub last_exit: Option<LastExit>,
 }
 
-/// How a daemon ended.
+/// Details of a daemon's exit.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LastExit {
-    /// When the supervisor saw it.
+    /// The time at which the supervisor observed the exit.
     pub at_unix_ms: u64,
-    /// The signal that ended it.
+    /// The signal that terminated the daemon, if any.
     pub signal: Option<i32>,
-    /// The exit code that it gave.
+    /// The daemon's exit code, if any.
     pub code: Option<i32>,
-    /// For people: the signal or code, what the supervisor did, and the exit reason.
+    /// A human-readable summary of the signal or code, the supervisor's action and the exit reason.
     pub reason: String,
 }
 
-/// What the supervisor says of the node.
+/// Node-wide status published by the supervisor.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeStatus {
     /// Random id of the supervisor's run.
     pub start: RandomId,
     /// Process id of the supervisor.
     pub pid: u32,
-    /// Start of the supervisor.
+    /// Start time of the supervisor.
     pub started_unix_ms: u64,
     /// Version of the executable.
     pub version: String,
-    /// Why the log is not written over io_uring, if that was left to the node.
+    /// The reason why the log does not use io_uring, if the node chose the I/O backend automatically.
     pub without_io_uring: Option<String>,
     /// The daemons' sandboxes.
     pub sandbox: SandboxStatus,
-    /// Whether the data directory is on a device of dm-crypt.
+    /// Whether the data directory is on a dm-crypt device.
     pub is_encrypted: bool,
 }
 
-/// What the daemons' sandboxes are made of.
+/// The sandboxing mechanisms that are available for the daemons.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SandboxStatus {
-    /// `server.sandbox`
+    /// The value of `server.sandbox`.
     pub is_on: bool,
-    /// The kernel's version of Landlock; 0: it has none.
+    /// The kernel's Landlock ABI version, or 0 if Landlock is unavailable.
     pub landlock: u32,
-    /// Whether the kernel filters system calls.
+    /// Whether the kernel supports seccomp filters.
     pub has_seccomp: bool,
 }
 
 impl SandboxStatus {
-    /// What they do not close, for people; `None`: nothing that matters.
+    /// Describes the access that the sandbox fails to restrict, or returns `None` if there is no significant gap.
     pub fn gap(self) -> Option<&'static str> {
         Some(match self {
             SandboxStatus { is_on: false, .. } => "the daemons run without sandboxes: server.sandbox is off",
             SandboxStatus { has_seccomp: false, landlock: 0, .. } => {
-                "the daemons run without sandboxes: there is no Landlock and no seccomp here"
+                "the daemons run without sandboxes: neither Landlock nor seccomp is available"
             }
             SandboxStatus { has_seccomp: false, .. } => {
-                "each daemon can make any system call: there is no seccomp here"
+                "each daemon can make any system call: seccomp is not available"
             }
             SandboxStatus { landlock: 0, .. } => {
-                "each daemon can open all files of the node's user: there is no Landlock here"
+                "each daemon can open all files of the node's user: Landlock is not available"
             }
             SandboxStatus { landlock: 1, .. } => {
-                "storaged can open all files of the node's user: Landlock suits it from Linux 5.19 on"
+                "storaged can open all files of the node's user: restricting it with Landlock requires Linux 5.19 or later"
             }
             SandboxStatus { landlock: ..4, .. } => {
-                "storaged can reach the network through io_uring: Landlock closes TCP from Linux 6.7 on"
+                "storaged can reach the network through io_uring: blocking TCP with Landlock requires Linux 6.7 or later"
             }
             _ => return None,
         })
     }
 }
 
-/// A hash over a replica's state, to compare replicas.
+/// A hash of a replica's state, used to compare replicas.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct GroupDigest {
     /// The replica's group.
     pub group: GroupId,
-    /// Index of the last entry applied to that state.
+    /// Index of the last entry applied to the hashed state.
     pub applied_index: u64,
     /// The hash in hexadecimal.
     pub digest: String,
 }
 
-/// How far a shard's log was acknowledged. A later run that recovers less has lost something.
+/// The acknowledged end of a shard's log. A later run that recovers less than this has lost data.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LogEnd {
-    /// Number of the shard.
+    /// The shard index.
     pub shard: u16,
     /// The last durable log batch.
     pub batch: u64,
@@ -135,19 +135,19 @@ pub struct LogEnd {
 pub struct CorruptLink {
     /// The link whose ring is corrupt.
     pub link: LinkId,
-    /// Who wrote the bad word.
+    /// The process that wrote the invalid data.
     pub blame: Role,
-    /// What was found.
+    /// A description of the corruption.
     pub what: String,
 }
 
-/// How full a ring is.
+/// The space usage of a ring.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LinkUsage {
-    /// The link of the ring.
+    /// Identifies the ring.
     pub link: LinkId,
-    /// Bytes of records that the ring holds.
+    /// The ring's capacity in bytes.
     pub capacity: u64,
-    /// Bytes that are published and not released.
+    /// Bytes that have been published but not released.
     pub used: u64,
 }

@@ -1,5 +1,5 @@
-//! The shared memory of a node inside one process, for tests of the daemons: each attach of a role is a restart of that daemon
-//! over the same memory.
+//! A node's shared memory within a single process, for daemon tests. Attaching a role again simulates a restart of that
+//! daemon on the same memory.
 
 use crate::bell::{Bell, BellKind};
 use crate::board::{BOARD_BYTES, BoardReader, BoardWriter, Cell, SLOT_BYTES, slot_at};
@@ -19,45 +19,46 @@ use std::os::fd::{BorrowedFd, RawFd};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-/// Links, boards and doorbells of a node without its processes.
+/// The links, status pages and doorbells of a node, without its processes.
 pub struct NodeInProcess {
     memory: NodeMemory,
 }
 
 impl NodeInProcess {
-    /// Makes the shared memory of a node of this shape.
+    /// Creates the shared memory for a topology.
     ///
     /// # Panics
-    /// The kernel gives none, or the topology is impossible.
+    /// Panics if the topology is invalid or the memory cannot be allocated.
     pub fn new(topology: Topology, config_json: &str) -> NodeInProcess {
         NodeInProcess {
-            memory: NodeMemory::create(topology, config_json, RandomId::draw()).expect("shared memory for a test"),
+            memory: NodeMemory::create(topology, config_json, RandomId::draw()).expect("cannot create shared memory"),
         }
     }
 
-    /// One shard, one reader, small rings.
+    /// Creates a node with one shard, one reader and small rings.
     pub fn small(config_json: &str) -> NodeInProcess {
         NodeInProcess::new(Topology { shards: 1, readers: 1, sizes: RingSizes::each(1 << 20) }, config_json)
     }
 
-    /// Attaches as a daemon. Drop what an earlier attach of the same role gave before.
+    /// Attaches as a daemon. Drop the resources from any earlier attach of the same role first.
     ///
     /// # Panics
-    /// A ring is corrupt; see [`NodeInProcess::try_attach`].
+    /// Panics if a ring is corrupt. See [`NodeInProcess::try_attach`].
     pub fn attach(&self, role: Role) -> Inheritance {
         self.try_attach(role, &Extras::default()).unwrap_or_else(|error| panic!("{error}"))
     }
 
-    /// Attaches as a daemon, with listening sockets or a lock; they are duplicated.
+    /// Attaches as a daemon, duplicating any listening sockets or lock in `extras`.
     ///
     /// # Errors
-    /// A ring is corrupt.
+    /// Returns an error if a ring is corrupt.
     pub fn try_attach(&self, role: Role, extras: &Extras) -> Result<Inheritance, InheritError> {
         let manifest = self.memory.manifest(role, extras);
         let own = |fd: RawFd| {
-            // SAFETY: the numbers come from `self.memory` and the caller's extras, which are open during this call.
+            // SAFETY: the descriptors come from `self.memory` and the caller's `extras`, and stay open during this
+            // call.
             let borrowed = unsafe { BorrowedFd::borrow_raw(fd) };
-            borrowed.try_clone_to_owned().expect("descriptors for a test")
+            borrowed.try_clone_to_owned().expect("cannot duplicate descriptor")
         };
         Inheritance::assemble(&manifest, own)
     }
@@ -65,7 +66,7 @@ impl NodeInProcess {
     /// See [`NodeMemory::renew_links`].
     ///
     /// # Errors
-    /// The kernel gives no memory.
+    /// Returns an error if the memory cannot be allocated.
     pub fn renew_links(&mut self, a: Role, b: Role) -> io::Result<()> {
         self.memory.renew_links(a, b)
     }
@@ -75,32 +76,32 @@ impl NodeInProcess {
         self.memory.usage()
     }
 
-    /// The supervisor's memory.
+    /// Returns the supervisor's side of the shared memory.
     pub fn memory(&self) -> &NodeMemory {
         &self.memory
     }
 }
 
-/// Parses the environment variable that a daemon inherits, for a fuzzer; no descriptor is touched.
+/// Parses the environment variable that a daemon inherits, without touching any descriptor. Used for fuzzing.
 ///
 /// # Errors
-/// The text is not what a supervisor writes.
+/// Returns an error if `text` is not a valid manifest.
 pub fn parse_inheritance(text: &str) -> Result<(), InheritError> {
     Manifest::from_text(text).map(|_| ())
 }
 
-/// Receives all that a ring of 4 KiB with these words and bytes holds, for a fuzzer.
+/// Receives all records from a 4 KiB ring with the given tail, head and data. Used for fuzzing.
 ///
 /// # Errors
-/// The ring is corrupt.
+/// Returns an error if the ring is corrupt.
 ///
 /// # Panics
-/// The kernel gives no memory.
+/// Panics if the memory cannot be allocated.
 pub fn receive_from_image(tail: u64, head: u64, data: &[u8]) -> Result<Vec<Bytes>, RingError> {
     const CAPACITY: usize = 4096;
     let len = HEADER_BYTES + CAPACITY;
-    let fd = sealed_memfd(c"image", len as u64).expect("shared memory for a test");
-    let map = || Mapping::new(&fd, len, true).expect("shared memory for a test");
+    let fd = sealed_memfd(c"image", len as u64).expect("cannot create shared memory");
+    let map = || Mapping::new(&fd, len, true).expect("cannot map shared memory");
     let generation = RandomId(1);
     let image = map();
     Ring::format(&image, generation);
@@ -109,7 +110,7 @@ pub fn receive_from_image(tail: u64, head: u64, data: &[u8]) -> Result<Vec<Bytes
     image.word(AT_HEAD).store(head, Ordering::Release);
     let link = LinkId { from: Role::Consensus, to: Role::Storage, lane: Lane::Log(0) };
     let event = EventFd::from_value_and_flags(0, EfdFlags::EFD_NONBLOCK | EfdFlags::EFD_CLOEXEC)
-        .expect("an eventfd for a test");
+        .expect("cannot create eventfd");
     let bell = Arc::new(Bell::new(event.into(), BellKind::Event));
     let ring = Ring::open(map(), link, CAPACITY as u64, generation)?;
     let mut receiver = Receiver::attach(ring, bell)?;
@@ -121,14 +122,14 @@ pub fn receive_from_image(tail: u64, head: u64, data: &[u8]) -> Result<Vec<Bytes
     Ok(records)
 }
 
-/// Reads a cell of a status board whose two slots have these sequences, with these bytes behind them, for a fuzzer. Then writes
-/// to the cell, as the board's owner would.
+/// Reads a status page cell whose two slots hold the given sequence numbers and bytes, then writes to the cell as its
+/// owner would. Used for fuzzing.
 ///
 /// # Panics
-/// The kernel gives no memory.
+/// Panics if the memory cannot be allocated.
 pub fn read_from_slots(slots: [(u64, &[u8]); 2]) -> Option<String> {
-    let fd = sealed_memfd(c"image", BOARD_BYTES as u64).expect("shared memory for a test");
-    let map = || Mapping::new(&fd, BOARD_BYTES, true).expect("shared memory for a test");
+    let fd = sealed_memfd(c"image", BOARD_BYTES as u64).expect("cannot create shared memory");
+    let map = || Mapping::new(&fd, BOARD_BYTES, true).expect("cannot map shared memory");
     let image = map();
     for (slot, (sequence, bytes)) in (0..).zip(slots) {
         // The exit reason is the first cell.
@@ -141,13 +142,13 @@ pub fn read_from_slots(slots: [(u64, &[u8]); 2]) -> Option<String> {
     shown
 }
 
-/// Bytes from hexadecimal digits; other characters between them are skipped.
+/// Decodes hexadecimal digits, ignoring all other characters.
 ///
 /// # Panics
-/// The number of digits is odd.
+/// Panics if the number of digits is odd.
 pub fn hex(text: &str) -> Vec<u8> {
     let digits: Vec<u32> = text.chars().filter_map(|c| c.to_digit(16)).collect();
     assert!(digits.len().is_multiple_of(2), "{text}");
-    let byte = |pair: &[u32]| u8::try_from(pair[0] << 4 | pair[1]).expect("two digits");
+    let byte = |pair: &[u32]| u8::try_from(pair[0] << 4 | pair[1]).expect("two hex digits should fit into a byte");
     digits.chunks(2).map(byte).collect()
 }

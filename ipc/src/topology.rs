@@ -3,22 +3,22 @@
 use serde::{Deserialize, Serialize};
 use std::fmt;
 
-/// A process of the node.
+/// The role of a process within a node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Role {
-    /// Spawns and watches the others.
+    /// Spawns and monitors the daemons.
     Supervisor,
     /// consensusd: runs raft for the node's replicas.
     Consensus,
-    /// storaged: keeps logs and state machines on disk.
+    /// storaged: stores logs and state machines on disk.
     Storage,
     /// gatewayd: serves clients and peers.
     Gateway,
 }
 impl Role {
-    /// The three that the supervisor runs.
+    /// The three daemons that the supervisor runs.
     pub const DAEMONS: [Role; 3] = [Role::Consensus, Role::Storage, Role::Gateway];
-    /// Name of the process, also its `comm`.
+    /// Returns the process name, which is also its `comm`.
     pub fn name(self) -> &'static str {
         match self {
             Role::Supervisor => "supervisor",
@@ -34,18 +34,18 @@ impl fmt::Display for Role {
     }
 }
 
-/// What a pair of rings between two daemons is for.
+/// An IPC channel between two daemons, made of one ring in each direction.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Lane {
-    /// Log operations and requests of a storage shard, in one order.
+    /// Log operations and requests for one storage shard, as a single ordered stream.
     Log(u16),
-    /// Proposals, read indexes, the view of the cluster.
+    /// Proposals, read index requests and the cluster view.
     Client,
-    /// Frames of peers that must not wait, such as votes and heartbeats.
+    /// Latency-sensitive peer frames, such as votes and heartbeats.
     Peer,
-    /// Appends and snapshots of peers.
+    /// Appends and snapshots exchanged with peers.
     Bulk,
-    /// Reads by a reader thread.
+    /// Reads served by one reader thread.
     Read(u16),
 }
 impl fmt::Display for Lane {
@@ -60,20 +60,20 @@ impl fmt::Display for Lane {
     }
 }
 
-/// A thread that sleeps on a doorbell of its own.
+/// A thread that sleeps on its own doorbell.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Waiter {
     /// gatewayd's event loop.
     Gateway,
     /// consensusd's event loop.
     Consensus,
-    /// A shard's executor; its bell is a stream socket.
+    /// A shard's executor, whose doorbell is a stream socket.
     Shard(u16),
     /// A reader thread.
     Reader(u16),
 }
 impl Waiter {
-    /// The process that it belongs to.
+    /// Returns the process that the thread belongs to.
     pub fn role(self) -> Role {
         match self {
             Waiter::Gateway => Role::Gateway,
@@ -83,18 +83,18 @@ impl Waiter {
     }
 }
 
-/// Names a ring: one direction of a lane. Two daemons share several.
+/// Identifies a ring, which is one direction of a channel. Two daemons share several rings.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct LinkId {
-    /// The daemon that writes.
+    /// The producer.
     pub from: Role,
-    /// The daemon that reads.
+    /// The consumer.
     pub to: Role,
-    /// What the ring is for.
+    /// The channel that the ring belongs to.
     pub lane: Lane,
 }
 impl LinkId {
-    /// The thread that waits at the end of `role`.
+    /// Returns the thread that waits on `role`'s end of the ring.
     pub(crate) fn waiter_of(self, role: Role) -> Waiter {
         match (role, self.lane) {
             (Role::Gateway, _) => Waiter::Gateway,
@@ -110,49 +110,50 @@ impl fmt::Display for LinkId {
     }
 }
 
-/// Bytes of each ring, by lane; powers of two. And what is done with its memory.
+/// The ring capacity of each channel, and the memory retention policy. Capacities are in bytes and must be powers of
+/// two.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RingSizes {
-    /// [`Lane::Log`]
+    /// Ring capacity for [`Channel::Log`].
     pub log: u64,
-    /// [`Lane::Client`]
+    /// Ring capacity for [`Channel::Client`].
     pub client: u64,
-    /// [`Lane::Peer`]
+    /// Ring capacity for [`Channel::Peer`].
     pub peer: u64,
-    /// [`Lane::Bulk`]
+    /// Ring capacity for [`Channel::Bulk`].
     pub bulk: u64,
-    /// [`Lane::Read`]
+    /// Ring capacity for [`Channel::Read`].
     pub read: u64,
-    /// Whether rings may keep all of their memory while they are fast.
+    /// Whether busy rings may retain all of their memory.
     pub may_keep: bool,
 }
 impl RingSizes {
-    /// Rings of the same size on all lanes.
+    /// Uses the same capacity for all channels.
     pub const fn each(bytes: u64) -> RingSizes {
         RingSizes { log: bytes, client: bytes, peer: bytes, bulk: bytes, read: bytes, may_keep: true }
     }
 }
 
-/// Number of threads and size of rings of a node: what links and doorbells it has.
+/// A node's thread counts and ring sizes, which determine its links and doorbells.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Topology {
-    /// Storage shards, each with a log of its own.
+    /// Number of storage shards, each with its own log.
     pub shards: u16,
-    /// Reader threads of storaged.
+    /// Number of reader threads in storaged.
     pub readers: u16,
-    /// Bytes of the rings, by lane.
+    /// The ring capacity of each channel.
     pub sizes: RingSizes,
 }
 
-/// The most shards, and the most readers, of a node: one environment variable lists what a daemon inherits, and the kernel bounds
-/// it to 128 KiB.
+/// Maximum number of shards, and of readers, per node. A single environment variable lists everything that a daemon
+/// inherits, and the kernel limits it to 128 KiB.
 pub const SHARDS_MAX: u16 = 256;
 
-/// Smallest and largest ring that can be made. A configuration allows a part of that range, from where a ring is of use.
+/// The supported ring capacities. The configuration allows a narrower range that excludes impractically small rings.
 pub const RING_BYTES: std::ops::RangeInclusive<u64> = 4096..=1 << 32;
 
 impl Topology {
-    /// All rings, in a fixed order.
+    /// Returns all rings in a fixed order.
     pub fn links(&self) -> Vec<LinkId> {
         let mut links = Vec::new();
         let mut both = |a: Role, b: Role, lane: Lane| {
@@ -171,7 +172,7 @@ impl Topology {
         links
     }
 
-    /// All waiters, in a fixed order.
+    /// Returns all waiters in a fixed order.
     pub fn waiters(&self) -> Vec<Waiter> {
         let mut waiters = vec![Waiter::Gateway, Waiter::Consensus];
         waiters.extend((0..self.shards).map(Waiter::Shard));
@@ -179,7 +180,7 @@ impl Topology {
         waiters
     }
 
-    /// Bytes of records that a ring of this lane holds.
+    /// Returns the capacity in bytes of each ring of a channel.
     pub fn capacity(&self, lane: Lane) -> u64 {
         match lane {
             Lane::Log(_) => self.sizes.log,
@@ -190,21 +191,21 @@ impl Topology {
         }
     }
 
-    /// Why no node can have this topology; `None`: it is valid.
+    /// Returns the reason why the topology is invalid, or `None` if it is valid.
     pub fn problem(&self) -> Option<String> {
         if self.shards == 0 || self.readers == 0 {
-            return Some("a node has at least one shard and one reader".into());
+            return Some("a node needs at least one shard and one reader".into());
         }
         if self.shards > SHARDS_MAX || self.readers > SHARDS_MAX {
             return Some(format!(
-                "{} shards and {} readers, a node has at most {SHARDS_MAX} of each",
+                "{} shards and {} readers are configured, but a node supports at most {SHARDS_MAX} of each",
                 self.shards, self.readers
             ));
         }
         self.links().into_iter().find_map(|link| {
             let bytes = self.capacity(link.lane);
             (!bytes.is_power_of_two() || !RING_BYTES.contains(&bytes))
-                .then(|| format!("ring {link}: {bytes} bytes is no power of two from 4 KiB to 4 GiB"))
+                .then(|| format!("ring {link}: the size must be a power of two from 4 KiB to 4 GiB, but is {bytes} bytes"))
         })
     }
 }

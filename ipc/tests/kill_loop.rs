@@ -1,14 +1,14 @@
-//! Kills both ends of a ring, and a writer of a status board, again and again: real processes, SIGKILL at random moments.
+//! Repeatedly sends SIGKILL, at random times, to real processes at both ends of a ring and to a status page writer.
 //!
-//! The processes are this executable, started over a [`NodeMemory`] as the supervisor starts a daemon. The content of each record
-//! follows from its position and its sender's attachment, so that a lost, torn, reordered or replaced one is noticed:
-//! - the producer notes in a file how far it has published: after a restart it must find a tail at least there (RING-1);
-//! - the consumer notes each record in a file and releases it only after that: after a restart it must find a head that is not
-//!   beyond the file (RING-2), gets the rest again, byte for byte the same, and then what follows without a gap;
-//! - both sleep whenever they can: a lost wake-up stops the progress that the parent waits for (RING-5);
-//! - some are *mute*: nobody hears their doorbells, as if they died between every publishing and ringing. Once one is killed, its
-//!   next run has to wake the other side (RING-6);
-//! - a killed board writer leaves a whole record (BOARD-2).
+//! The children run this executable and inherit a [`NodeMemory`] as daemons do. The content of each record is derived
+//! from its position and the sender's attachment count, so lost, torn, reordered and replaced records are detected.
+//! - The producer saves its published position in a file. After a restart, the tail must be at or past it (RING-1).
+//! - The consumer logs each record to a file before releasing it. After a restart, the head must not be past the last
+//!   logged record (RING-2). Unreleased records must be redelivered unchanged, and new ones must follow without a gap.
+//! - Both sides sleep whenever they can, so a lost wake-up stalls the progress that the parent waits for (RING-5).
+//! - Some children are *mute*: their doorbells are disconnected, as if they always crashed between publishing and
+//!   ringing. The successor of a mute child must wake the other side (RING-6).
+//! - A killed status page writer must leave an intact record (BOARD-2).
 
 use libtest_mimic::{Arguments, Trial};
 use mareedb_ipc::wire::RandomId;
@@ -28,7 +28,7 @@ use std::time::{Duration, Instant};
 
 const KILLS: u64 = 1000;
 const RING_BYTES: u64 = 16 << 10;
-/// Far longer than any machine needs: only a lost wake-up reaches it.
+/// A timeout so generous that only a lost wake-up reaches it.
 const STALL: Duration = Duration::from_secs(60);
 const DIRECTORY: &str = "KILL_LOOP_DIRECTORY";
 const ROUND: &str = "KILL_LOOP_ROUND";
@@ -41,7 +41,7 @@ fn main() {
             Role::Consensus => produce(inheritance, &directory),
             Role::Storage => consume(inheritance, &directory),
             Role::Gateway => write_board(&inheritance),
-            Role::Supervisor => fail("no daemon"),
+            Role::Supervisor => fail("the supervisor is not a daemon role"),
         }
         return;
     }
@@ -53,16 +53,16 @@ fn main() {
             Ok(())
         })
     });
-    // One at a time: a child of one test would inherit the descriptors of the other.
+    // Run the tests serially, or a child of one would inherit the other's descriptors.
     let arguments = Arguments { test_threads: Some(1), ..Arguments::from_args() };
     libtest_mimic::run(&arguments, trials.into()).exit();
 }
 
-/// A process that did not inherit what its environment says ends with an error, not with a panic or somebody else's files.
+/// A process whose descriptors do not match its manifest exits with an error. It must not panic or use unrelated files.
 fn refusals() {
     let memory = NodeMemory::create(topology(), "{}", RandomId::draw()).unwrap();
     let (name, truth) = memory.plan(Role::Storage, &Extras::default()).env;
-    // The descriptors of the true one are close-on-exec here, so the child has none of them.
+    // The valid manifest also fails, because its descriptors are close-on-exec and the child inherits none of them.
     for text in ["", "no hexadecimal", "00", &truth] {
         let child = Command::new(std::env::current_exe().unwrap())
             .env(&name, text)
@@ -73,13 +73,13 @@ fn refusals() {
     }
 }
 
-/// Ends a child with its reason; the parent fails when it sees that.
+/// Prints `reason` and exits the child, which makes the parent fail the test.
 fn fail(why: &str) -> ! {
     eprintln!("kill_loop child {}: {why}", std::process::id());
     std::process::exit(3);
 }
 
-/// splitmix64
+/// The SplitMix64 mixing function.
 fn mix(value: u64) -> u64 {
     let mut x = value.wrapping_add(0x9e37_79b9_7f4a_7c15);
     x = (x ^ (x >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
@@ -87,7 +87,7 @@ fn mix(value: u64) -> u64 {
     x ^ (x >> 31)
 }
 
-/// The message that a sender with this attachment writes at this position.
+/// Returns the message that a sender with the given attachment count writes at `position`.
 fn message(position: u64, attachment: u64) -> Vec<u8> {
     let seed = mix(position ^ mix(attachment));
     let len = usize::try_from(seed % 1500).unwrap();
@@ -102,7 +102,7 @@ fn number(bytes: &[u8]) -> u64 {
     u64::from_le_bytes(bytes[..8].try_into().unwrap())
 }
 
-/// How far the producer promised to have published.
+/// Returns the published position that the producer last saved.
 fn promised(directory: &Path) -> u64 {
     std::fs::read(directory.join("published")).ok().filter(|bytes| bytes.len() == 8).map_or(0, |bytes| number(&bytes))
 }
@@ -112,7 +112,7 @@ fn produce(mut inheritance: Inheritance, directory: &Path) {
     let bell = inheritance.bell(Waiter::Consensus);
     inheritance.ring_all_bells();
     if tx.tail() < promised(directory) {
-        fail("RING-1: a published record is gone");
+        fail("RING-1: a published record was lost");
     }
     let note = File::options().create(true).truncate(false).write(true).open(directory.join("published")).unwrap();
     let stop = directory.join("stop");
@@ -120,7 +120,7 @@ fn produce(mut inheritance: Inheritance, directory: &Path) {
     while !stop.exists() {
         for _ in 0..1 + mix(tx.written()) % 40 {
             loop {
-                // Read before the attempt: a head that moves after it must not be slept on.
+                // Read the head before sending, so that an advance during the attempt is not missed.
                 let seen = tx.head().unwrap_or_else(|error| fail(&error.to_string()));
                 match tx.try_send_encoded(&message(tx.written(), attachment)) {
                     Ok(Some(_)) => break,
@@ -139,13 +139,13 @@ fn produce(mut inheritance: Inheritance, directory: &Path) {
         tx.publish();
         note.write_all_at(&tx.tail().to_le_bytes(), 0).unwrap();
         if mix(tx.written() ^ 2).is_multiple_of(4) {
-            // Lets the consumer fall asleep.
+            // Give the consumer time to go to sleep.
             std::thread::sleep(Duration::from_micros(mix(tx.written()) % 300));
         }
     }
 }
 
-/// An entry of the consumer's file: start, end, checksum of the message.
+/// Size of an entry in the consumer's file: start position, end position and message checksum.
 const ENTRY: usize = 24;
 
 fn handled(directory: &Path) -> Vec<[u64; 3]> {
@@ -165,29 +165,29 @@ fn consume(mut inheritance: Inheritance, directory: &Path) {
     let mut done = entries.last().map_or(0, |entry| entry[1]);
     let known: BTreeMap<u64, u64> = entries.iter().map(|[start, _, crc]| (*start, *crc)).collect();
     if rx.head() > done {
-        fail("RING-2: released, but never handled");
+        fail("RING-2: a record was released but never processed");
     }
     let mut file = OpenOptions::new().create(true).append(true).open(directory.join("handled")).unwrap();
-    // A kill may have cut the last entry; what it was about comes again.
+    // A kill may have truncated the last entry. Its record will be redelivered.
     file.set_len((entries.len() * ENTRY) as u64).unwrap();
     loop {
         while let Some((bytes, end)) = rx.try_recv_encoded().unwrap_or_else(|error| fail(&error.to_string())) {
             let start = number(&bytes);
             let attachment = number(&bytes[8..]);
             if bytes[..] != message(start, attachment)[..] {
-                fail("a torn record");
+                fail("received a torn record");
             }
             if start + (16 + bytes.len() as u64).next_multiple_of(8) != end {
-                fail("a record at a place that is not its own");
+                fail("received a record at the wrong position");
             }
             let crc = u64::from(crc32c::crc32c(&bytes));
             if end <= done {
                 if known.get(&start) != Some(&crc) {
-                    fail("another record came again than was handled");
+                    fail("a redelivered record differs from the original");
                 }
                 board.add(Gauge::Flushes, 1);
             } else if start != done {
-                fail("a record is lost");
+                fail("a record was lost");
             } else {
                 let entry: Vec<u8> = [start, end, crc].into_iter().flat_map(u64::to_le_bytes).collect();
                 file.write_all(&entry).unwrap();
@@ -219,9 +219,9 @@ fn write_board(inheritance: &Inheritance) {
     }
 }
 
-/// For each bell that a role rings, one of the same kind that nobody hears.
+/// Returns a disconnected replacement of the same kind for each doorbell that `role` rings.
 fn unheard_bells(role: Role, fds: &[RawFd]) -> Vec<(RawFd, OwnedFd)> {
-    // Toward storaged's shard it is a socket, toward everybody else an eventfd.
+    // The doorbell of storaged's shard is a socket. All others are eventfds.
     let kind = match role {
         Role::Consensus => "socket:",
         _ => "anon_inode:[eventfd]",
@@ -245,7 +245,7 @@ fn unheard_bells(role: Role, fds: &[RawFd]) -> Vec<(RawFd, OwnedFd)> {
         .collect()
 }
 
-/// A child that does not outlive the test, whatever happens.
+/// A child process that never outlives the test.
 struct Process(Child);
 impl Process {
     fn start(memory: &NodeMemory, role: Role, directory: &Path, round: u64, mute: bool) -> Process {
@@ -254,7 +254,8 @@ impl Process {
         command.env(plan.env.0, plan.env.1).env(DIRECTORY, directory).env(ROUND, round.to_string());
         let fds = plan.fds;
         let ended = if mute { unheard_bells(role, &fds) } else { Vec::new() };
-        // SAFETY: only plain system calls between fork and exec, no allocation; the descriptors are open in the child.
+        // SAFETY: between fork and exec, the closure makes only plain system calls and does not allocate. The
+        // descriptors are open in the child.
         unsafe {
             command.pre_exec(move || {
                 nix::sys::prctl::set_pdeathsig(nix::sys::signal::Signal::SIGKILL)?;
@@ -276,7 +277,7 @@ impl Process {
     fn kill(mut self) {
         self.0.kill().unwrap();
         let status = self.0.wait().unwrap();
-        assert_eq!(status.signal(), Some(9), "a child ended by itself: {status}");
+        assert_eq!(status.signal(), Some(9), "a child exited unexpectedly: {status}");
     }
 }
 impl Drop for Process {
@@ -290,7 +291,7 @@ fn topology() -> Topology {
     Topology { shards: 1, readers: 1, sizes: RingSizes::each(RING_BYTES) }
 }
 
-/// Waits until the consumer has got beyond `position`.
+/// Waits until the consumer has advanced past `position`.
 fn progress(board: &BoardReader, children: &mut [&mut Process], position: u64, seed: u64) -> u64 {
     let begin = Instant::now();
     loop {
@@ -300,15 +301,15 @@ fn progress(board: &BoardReader, children: &mut [&mut Process], position: u64, s
         }
         for child in &mut *children {
             if let Some(status) = child.0.try_wait().unwrap() {
-                panic!("seed {seed}: a child ended by itself: {status}");
+                panic!("seed {seed}: a child exited unexpectedly: {status}");
             }
         }
-        assert!(begin.elapsed() < STALL, "seed {seed}: a lost wake-up at {position}");
+        assert!(begin.elapsed() < STALL, "seed {seed}: lost wake-up at {position}");
         std::thread::sleep(Duration::from_micros(200));
     }
 }
 
-/// BOARD-2: what is read is whole, and never older than what was read before.
+/// Checks that the record is intact and no older than the previous one (BOARD-2). Returns whether a record was found.
 fn check_board(board: &BoardReader, last: &mut u64) -> bool {
     let Some((count, text)) = board.read::<(u64, String)>(Cell::Digests) else {
         return false;
@@ -317,7 +318,7 @@ fn check_board(board: &BoardReader, last: &mut u64) -> bool {
     *last = count;
     let letter = b'a' + u8::try_from((count & 0xffff_ffff) % 26).unwrap();
     let len = usize::try_from(500 + mix(count & 0xffff_ffff) % 3000).unwrap();
-    assert!(text.len() == len && text.bytes().all(|byte| byte == letter), "BOARD-2: torn");
+    assert!(text.len() == len && text.bytes().all(|byte| byte == letter), "BOARD-2: torn record");
     true
 }
 
@@ -342,8 +343,8 @@ fn parent() {
     while killed.iter().sum::<u64>() < kills {
         let round = killed.iter().sum::<u64>() + 1;
         let dice = mix(seed ^ mix(round));
-        // One in five is killed at once, during its attach. Beside a mute process nothing may move, and it is the next to be
-        // killed.
+        // One in five children is killed immediately, while it attaches. A mute child can stall the ring, so do not
+        // wait for progress, and kill it next.
         if mute.is_none() && !dice.is_multiple_of(5) {
             at = progress(&storage, &mut [&mut consumer, &mut producer], at, seed);
         }
@@ -371,13 +372,13 @@ fn parent() {
         seen |= check_board(&gateway, &mut board_count);
         if which == 0 {
             board_writer.kill();
-            assert!(check_board(&gateway, &mut board_count) || !seen, "BOARD-2: nothing left");
+            assert!(check_board(&gateway, &mut board_count) || !seen, "BOARD-2: no intact record remains");
             board_writer = start(Role::Gateway, round, false);
             killed[2] += 1;
         }
     }
 
-    // Everything that was ever published arrives.
+    // Every published record must eventually arrive.
     if mute.take().is_some() {
         consumer.kill();
         consumer = start(Role::Storage, 0, false);
@@ -392,7 +393,7 @@ fn parent() {
     if storage.get(Gauge::Applied) < end {
         progress(&storage, &mut [&mut consumer], end - 1, seed);
     }
-    // The consumer notes a record before it releases it: killed in between, it would leave the last one in the ring.
+    // The consumer logs a record before releasing it. Killing it in between would leave the last record in the ring.
     let began = Instant::now();
     while memory.usage().iter().any(|usage| usage.used > 0) && began.elapsed() < STALL {
         std::thread::yield_now();
@@ -402,15 +403,15 @@ fn parent() {
     let entries = handled(directory);
     let mut position = 0;
     for [start, end, _] in &entries {
-        assert_eq!(*start, position, "seed {seed}: a gap");
+        assert_eq!(*start, position, "seed {seed}: gap between records");
         position = *end;
     }
-    assert!(position >= end, "seed {seed}: {position} handled of {end}");
+    assert!(position >= end, "seed {seed}: processed up to {position}, expected {end}");
     let again = storage.get(Gauge::Flushes);
-    assert!(again > 0, "seed {seed}: no record ever came twice, so the kills hit nothing");
+    assert!(again > 0, "seed {seed}: no record was redelivered, so the kills interrupted nothing");
     assert!(seen && memory.usage().iter().all(|usage| usage.used == 0));
     eprintln!(
-        "kill_loop seed {seed}: killed {} consumers, {} producers, {} board writers in {:.1?}; {} records, {again} came again: ok",
+        "kill_loop seed {seed}: killed {} consumers, {} producers, {} status page writers in {:.1?}; {} records, {again} redelivered: ok",
         killed[0],
         killed[1],
         killed[2],

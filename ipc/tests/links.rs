@@ -1,4 +1,4 @@
-//! Links as daemons use them: order, restarts, wake-ups, back-pressure, boards.
+//! Tests links as daemons use them: ordering, restarts, wake-ups, back-pressure and status pages.
 
 use mareedb_ipc::testing::NodeInProcess;
 use mareedb_ipc::{
@@ -44,7 +44,8 @@ fn step() -> impl Strategy<Value = Step> {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(200))]
 
-    /// RING-1, RING-2: what was published is received in order, at least once, whatever restarts; what was not is gone.
+    /// RING-1, RING-2: published messages are received in order and at least once across any restarts. Unpublished
+    /// messages are lost when the sender restarts.
     #[test]
     fn a_ring_is_a_queue_that_survives_both_ends(steps in prop::collection::vec(step(), 1..300)) {
         let node = tiny();
@@ -102,7 +103,7 @@ proptest! {
         }
     }
 
-    /// Whatever bytes a record holds, receiving it gives a message or an error, never a panic.
+    /// Receiving a record with arbitrary content yields a message or an error, never a panic.
     #[test]
     fn hostile_messages_are_errors(bytes in prop::collection::vec(any::<u8>(), 0..200)) {
         let node = tiny();
@@ -136,15 +137,15 @@ fn a_sleeping_consumer_is_rung_and_a_waiting_producer_too() {
     let mut tx = consensus.sender(Role::Storage, Lane::Log(0));
     let bell = consensus.bell(Waiter::Consensus);
 
-    assert!(rx.arm().unwrap(), "nothing is there");
+    assert!(rx.arm().unwrap(), "the ring should be empty");
     assert!(!shard.wait(Some(Duration::ZERO)));
     tx.try_send_encoded(b"x").unwrap();
     tx.publish();
     assert!(shard.wait(Some(Duration::from_secs(10))), "RING-5");
-    assert!(!rx.arm().unwrap(), "something is there");
+    assert!(!rx.arm().unwrap(), "a message should be available");
     tx.try_send_encoded(b"y").unwrap();
     tx.publish();
-    assert!(!shard.wait(Some(Duration::ZERO)), "an awake consumer is not rung");
+    assert!(!shard.wait(Some(Duration::ZERO)), "an awake consumer should not be notified");
 
     let (_, end) = rx.try_recv_encoded().unwrap().unwrap();
     let seen = tx.head().unwrap();
@@ -180,7 +181,7 @@ fn a_renewed_link_is_empty_and_has_a_new_generation() {
     assert_ne!(rx.generation(), generation, "RING-4");
     assert!(rx.try_recv_encoded().unwrap().is_none());
     let same = node.attach(Role::Consensus).sender(Role::Gateway, Lane::Client).generation();
-    assert_eq!(client, same, "other links stay");
+    assert_eq!(client, same, "other links should be unchanged");
 }
 
 #[test]
@@ -201,7 +202,7 @@ fn boards_outlive_their_writers() {
     successor.put(Cell::ExitReason, &"third".to_owned());
     assert_eq!(seen.read::<String>(Cell::ExitReason).as_deref(), Some("third"));
     successor.put(Cell::ExitReason, &"x".repeat(10_000));
-    assert_eq!(seen.read::<String>(Cell::ExitReason).as_deref(), Some("third"), "too large a record is not shown");
+    assert_eq!(seen.read::<String>(Cell::ExitReason).as_deref(), Some("third"), "an oversized record should be dropped");
 }
 
 #[test]

@@ -1,4 +1,4 @@
-//! What consensusd reports of BFT mode to gatewayd, and attested reads.
+//! The BFT status that consensusd reports to gatewayd, and the results of attested reads.
 
 use super::NodeId;
 use super::lasting::bft::Abstention;
@@ -14,125 +14,125 @@ use serde::{Deserialize, Serialize};
 pub struct BftView {
     /// The hash of the genesis.
     pub genesis: Hash,
-    /// How many validators decide.
+    /// Number of validators required to decide a block.
     pub quorum: usize,
-    /// How many may lie.
+    /// Number of Byzantine validators that the cluster tolerates.
     pub tolerance: usize,
     /// Whether blocks can be decided.
     pub has_quorum: bool,
-    /// The cluster's limit of a range in a transaction.
+    /// The cluster-wide limit on the items that a range in a transaction returns.
     pub page_items: u64,
-    /// In the order of their ids.
+    /// The validators, ordered by id.
     pub validators: Vec<ValidatorView>,
-    /// Prefixes, each with the keys of which one has to sign a write there.
+    /// The guarded prefixes with their public keys. A write under a prefix must be signed by one of its keys.
     pub guards: Vec<(Bytes, Vec<[u8; 32]>)>,
-    /// Changes that wait for approvals.
+    /// Changes that are awaiting approval.
     pub pending: Vec<PendingChange>,
-    /// What changes with each block.
+    /// Consensus progress, which changes with each block.
     pub votes: Votes,
 }
 
 impl BftView {
-    /// The validator on a node.
+    /// Returns the validator on `node`, if there is one.
     pub fn validator(&self, node: NodeId) -> Option<&ValidatorView> {
         self.validators.iter().find(|it| it.node == node)
     }
 }
 
-/// A validator.
+/// This node's view of one validator.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ValidatorView {
-    /// Its node.
+    /// The validator's node.
     pub node: NodeId,
-    /// Its Ed25519 key.
+    /// The validator's Ed25519 public key.
     pub public_key: Bytes,
-    /// Whether its votes come.
+    /// Whether this node is receiving the validator's votes.
     pub is_voting: bool,
-    /// Why it does not vote, if it says so.
+    /// The reason that the validator reports for not voting, if any.
     pub abstains: Option<Abstention>,
-    /// What it has lately sent to this node that no honest node does.
+    /// A recent protocol violation by the validator, as observed by this node.
     pub fault: Option<String>,
-    /// Whether a block has evidence against it.
+    /// Whether a block contains evidence against the validator.
     pub has_lied: bool,
-    /// What changes with each block.
+    /// Voting activity, which changes with each block.
     pub votes: ValidatorVotes,
 }
 
-/// The votes of one validator.
+/// The voting activity of one validator.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ValidatorVotes {
-    /// Its last block, by its own word.
+    /// The height of the validator's latest block, as it reports it.
     pub height: u64,
-    /// In the present round.
+    /// Whether the validator has prevoted in the current round.
     pub has_prevoted: bool,
-    /// The same.
+    /// Whether the validator has precommitted in the current round.
     pub has_precommitted: bool,
-    /// Whether it has voted at each of the last heights, the newest first.
+    /// Whether the validator voted at each recent height, newest first.
     pub last_heights: Vec<bool>,
-    /// Heights without its vote, since this consensusd started.
+    /// Number of heights without the validator's vote since this consensusd started.
     pub missed: u64,
-    /// Messages that no honest node sends, since then.
+    /// Number of messages that violated the protocol since this consensusd started.
     pub faults: u64,
-    /// Whether it is passed over as a proposer.
+    /// Whether the validator is skipped in proposer selection.
     pub is_passed_over: bool,
-    /// The last proof that it has lied.
+    /// The most recent evidence of equivocation.
     pub evidence: Option<EvidenceView>,
 }
 
-/// Two signed votes of one validator for one step.
+/// Evidence of equivocation: two conflicting votes that one validator signed for the same step.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct EvidenceView {
-    /// Their height.
+    /// The height of the votes.
     pub height: u64,
-    /// Their round.
+    /// The round of the votes.
     pub round: u32,
     /// `proposal`, `prevote` or `precommit`.
     pub step: String,
-    /// How many heights have such a proof.
+    /// Number of heights for which such evidence exists.
     pub count: u64,
-    /// Both with their signatures, encoded.
+    /// Both encoded votes, with their signatures.
     pub votes: Bytes,
 }
 
-/// A change of members, guards or settings.
+/// A change to the members, guards or settings that is awaiting approval.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PendingChange {
-    /// What it does, for people.
+    /// A human-readable description.
     pub text: String,
-    /// The validators that approve it.
+    /// The validators that have approved the change.
     pub approved_by: Vec<NodeId>,
 }
 
-/// The last block, the height after it, and counts since this consensusd started.
+/// Consensus progress: the last block, the next height, and counters since this consensusd started.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Votes {
     /// The height of the last block.
     pub height: u64,
-    /// Its id.
+    /// The id of the last block.
     pub block: Hash,
-    /// Its time, in milliseconds since 1970.
+    /// The time of the last block, in Unix milliseconds.
     pub time_ms: u64,
-    /// The round that has decided it.
+    /// The round in which the last block was decided.
     pub last_round: u32,
-    /// The present round of the next height; `None`: that has not begun.
+    /// The current round of the next height, or `None` if that height has not started.
     pub round: Option<u32>,
-    /// Who proposes in it.
+    /// The proposer of the current round.
     pub proposer: Option<NodeId>,
-    /// Rounds that have decided nothing.
+    /// Number of rounds that ended without a decision.
     pub rounds_failed: u64,
-    /// Blocks.
+    /// Number of decided blocks.
     pub blocks: u64,
-    /// Their commands.
+    /// Number of commands in the decided blocks.
     pub commands: u64,
-    /// Times from the start of a height to its decision.
+    /// Latency from the start of a height to its decision.
     pub decisions: Counted,
 }
 
-/// A key as more validators have read it than can lie.
+/// A read result that enough validators have signed to include at least one honest validator.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Attested {
-    /// `None`: the key does not exist.
+    /// The item, or `None` if the key does not exist.
     pub item: Option<Item>,
-    /// All validators, with the signatures of those that have attested it.
+    /// All validators, with the signatures of those that attested the result.
     pub signers: Vec<Signer>,
 }

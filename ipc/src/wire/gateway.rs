@@ -1,8 +1,8 @@
-//! Messages between gatewayd and consensusd on the client lane.
+//! Messages between gatewayd and consensusd on the client channel.
 //!
-//! Both ends send again what was not answered: after a `Hello` of consensusd, gatewayd sends its open proposals with the same
-//! [`super::lasting::command::SessionRef`] (the state machine makes them take effect once); after one of gatewayd, consensusd
-//! sends its view and targets.
+//! Each side resends after the other restarts. On a `Hello` from consensusd, gatewayd resends its pending proposals
+//! with the same [`super::stable::command::SessionRef`], and the state machine deduplicates them. On a `Hello` from
+//! gatewayd, consensusd resends its view and targets.
 
 use super::bft::Attested;
 use super::lasting::forwarded::ConsensusError;
@@ -17,88 +17,89 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
 
-/// Deadline of a proposal, in microseconds of [`up_us`]: whoever asked for it may have given up then, and written something else
-/// (ONCE-2).
+/// The deadline of a proposal, on the [`uptime_us`] clock. After it, the client may have given up and issued another
+/// write (ONCE-2).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Until(pub u64);
 
 impl Until {
-    /// The deadline that is `time` after `from_us`, a moment of [`up_us`].
+    /// Returns the deadline that is `time` after `from_us`, which is a reading of [`uptime_us`].
     pub fn after(from_us: u64, time: Duration) -> Until {
         let time_us = u64::try_from(time.as_micros()).unwrap_or(u64::MAX);
         Until(from_us.saturating_add(time_us))
     }
 
-    /// Whether the deadline has passed.
+    /// Returns whether the deadline has passed.
     pub fn is_over(self) -> bool {
         up_us() > self.0
     }
 }
 
-/// What gatewayd sends to consensusd.
+/// A message from gatewayd to consensusd.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ToConsensus {
     /// The first message of each run of gatewayd.
     Hello {
-        /// How often gatewayd has attached to this ring.
+        /// Number of times gatewayd has attached to this ring.
         attachment: u64,
     },
-    /// Proposes a command to a group that this node should lead. Answered by [`FromConsensus::Proposed`].
+    /// Proposes a command to a group that this node is believed to lead. The response is [`FromConsensus::Proposed`].
     Propose {
-        /// Number of the call, which the answer repeats.
+        /// The call id, echoed in the response.
         call: u64,
         /// The group that owns the command's keys.
         group: GroupId,
-        /// The encoded [`super::lasting::command::Command`], without stamp.
+        /// The encoded [`super::stable::command::Command`], without a stamp.
         #[serde(with = "crate::wire::large")]
         command: Bytes,
-        /// Deadline: later the command is not proposed, and the answer is `NotReady`.
+        /// After this deadline, the command is rejected with `NotReady` instead of being proposed.
         until: Until,
     },
-    /// Asks for the read index of a group that this node should lead. Answered by [`FromConsensus::ReadIndex`].
+    /// Requests a read index from a group that this node is believed to lead. The response is
+    /// [`FromConsensus::ReadIndex`].
     ReadIndex {
-        /// Number of the call, which the answer repeats.
+        /// The call id, echoed in the response.
         call: u64,
-        /// The group that is read.
+        /// The group to read.
         group: GroupId,
     },
-    /// An administrative request. Answered by [`FromConsensus::Admin`].
+    /// An administrative request. The response is [`FromConsensus::Admin`].
     Admin {
-        /// Number of the call, which the answer repeats.
+        /// The call id, echoed in the response.
         call: u64,
-        /// What to do.
+        /// The operation to perform.
         request: AdminRequest,
     },
-    /// Changes the members. Answered by [`FromConsensus::Members`].
+    /// A membership request. The response is [`FromConsensus::Members`].
     Members {
-        /// Number of the call, which the answer repeats.
+        /// The call id, echoed in the response.
         call: u64,
-        /// What to do, and who asks.
+        /// The operation and its caller.
         request: MembersRequest,
     },
-    /// Where discovery finds nodes now. Replaces what it has found before.
+    /// The current discovery results, which replace the previous ones.
     Found {
-        /// `ip:port` for peers, of each.
+        /// The peer address (`ip:port`) of each discovered node.
         addrs: Vec<String>,
-        /// The same of nodes whose cluster has another name.
+        /// The peer addresses of nodes that announce a different cluster name.
         elsewhere: Vec<String>,
     },
-    /// Asks for a proof or a checkpoint, or gives an order. Answered by [`FromConsensus::Chain`].
+    /// Requests a proof or a checkpoint, or submits an operator's order. The response is [`FromConsensus::Chain`].
     Chain {
-        /// Number of the call, which the answer repeats.
+        /// The call id, echoed in the response.
         call: u64,
-        /// The group whose chain it is about.
+        /// The group that owns the chain.
         group: GroupId,
-        /// What to do.
+        /// The operation to perform.
         request: ChainCall,
     },
-    /// Asks for an attested read. Answered by [`FromConsensus::Attested`].
+    /// Requests an attested read. The response is [`FromConsensus::Attested`].
     Attest {
-        /// Number of the call, which the answer repeats.
+        /// The call id, echoed in the response.
         call: u64,
         /// The key.
         key: Bytes,
-        /// What the client has drawn, and the validators sign.
+        /// A random value that the client generates and the validators sign.
         nonce: String,
     },
 }
@@ -106,107 +107,108 @@ pub enum ToConsensus {
 /// Administrative requests.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum AdminRequest {
-    /// Moves the leaderships of this node elsewhere.
+    /// Transfers leadership of the groups that this node leads.
     TransferLeadership {
-        /// The new leader's node; `None`: the one with the longest log.
+        /// The target node, or `None` to choose the node with the longest log.
         to: Option<NodeId>,
     },
-    /// Keeps leadership away from this node, or allows it again.
+    /// Starts or stops keeping leadership away from this node.
     Drain {
-        /// Whether it is drained from now on.
+        /// Whether the node is to be drained.
         drains: bool,
     },
 }
 
-/// What the steps of a write took in the leader's consensusd, one after the other, in microseconds.
+/// The durations of the consecutive stages of a write in the leader's consensusd, in microseconds.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct WriteSteps {
-    /// From its arrival until it was in the log, and on its way to the disks.
+    /// Time from arrival until the entry was appended to the log and sent to the disks.
     pub order_us: u32,
-    /// Until enough nodes had it on their disks.
+    /// Time from the append until the entry was durable on a quorum.
     pub quorum_us: u32,
-    /// Until it was applied.
+    /// Time from the commit until the entry was applied.
     pub apply_us: u32,
-    /// The disks that `quorum_us` waited for, the quickest first. Only of the slowest writes: quick ones cost nothing more.
+    /// The disks that `quorum_us` waited for, fastest first. This is filled in only for the slowest writes, to avoid
+    /// overhead for fast ones.
     pub disks: Vec<DiskTime>,
 }
 
-/// How long a node took to have a write on its disk, and to say so.
+/// The time that a node took to persist and acknowledge a write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DiskTime {
     /// The node.
     pub node: NodeId,
-    /// Since the write was in the leader's log.
+    /// Microseconds since the write was appended to the leader's log.
     pub took_us: u32,
 }
 
-/// What consensusd sends to gatewayd.
+/// A message from consensusd to gatewayd.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum FromConsensus {
-    /// The first message of each run of consensusd: calls without an answer must be sent again.
+    /// The first message of each run of consensusd. gatewayd must then resend all pending calls.
     Hello {
-        /// How often consensusd has attached to this ring.
+        /// Number of times consensusd has attached to this ring.
         attachment: u64,
     },
     /// The outcome of [`ToConsensus::Propose`].
     Proposed {
-        /// Number of the call that is answered.
+        /// The call id from the request.
         call: u64,
-        /// The encoded [`super::lasting::command::Outcome`].
+        /// The encoded [`super::stable::command::Outcome`].
         result: Result<Bytes, ConsensusError>,
-        /// `None`: it has no outcome, or its steps are not known.
+        /// The write's timings, or `None` if it has no outcome or they are unknown.
         steps: Option<WriteSteps>,
     },
-    /// The answer to [`ToConsensus::ReadIndex`]: once this index is applied, a read shows every write acknowledged before the
-    /// call.
+    /// The response to [`ToConsensus::ReadIndex`]. Once the index is applied, a read observes every write that was
+    /// acknowledged before the call.
     ReadIndex {
-        /// Number of the call that is answered.
+        /// The call id from the request.
         call: u64,
         /// Index in the group's log.
         result: Result<u64, ConsensusError>,
     },
-    /// The answer to [`ToConsensus::Admin`].
+    /// The response to [`ToConsensus::Admin`].
     Admin {
-        /// Number of the call that is answered.
+        /// The call id from the request.
         call: u64,
-        /// What was done, for people.
+        /// A human-readable description of the action taken.
         result: Result<String, ConsensusError>,
     },
-    /// The answer to [`ToConsensus::Members`].
+    /// The response to [`ToConsensus::Members`].
     Members {
-        /// Number of the call that is answered.
+        /// The call id from the request.
         call: u64,
-        /// What is under way.
+        /// The jobs in progress, or the rejection.
         reply: MembersReply,
     },
     /// The cluster as this node sees it.
     View(Box<ClusterView>),
-    /// How long each follower took to have appends on its disk, the way there and back included, since this consensusd started. Replaces
-    /// the previous counts.
+    /// Each follower's latency for durable appends, including the network round trip, since this consensusd started.
+    /// Replaces the previous histograms.
     Appends(Vec<(NodeId, Counted)>),
-    /// The peers to keep connected. Replaces the previous list.
+    /// The peers to stay connected to. Replaces the previous list.
     Targets {
-        /// How this node presents itself in the peer hello.
+        /// This node's identity for the peer handshake.
         me: Box<NodeIdentity>,
-        /// One for each peer.
+        /// One target per peer.
         targets: Vec<Target>,
-        /// The clusters that have lost their majority, and were recovered as this one.
+        /// The ids of earlier clusters that lost their majority and were recovered as this cluster.
         recovered_from: Vec<RandomId>,
     },
-    /// The answer to [`ToConsensus::Chain`].
+    /// The response to [`ToConsensus::Chain`].
     Chain {
-        /// Number of the call that is answered.
+        /// The call id from the request.
         call: u64,
-        /// What was asked for.
+        /// The result of the call.
         result: Result<Box<ChainReply>, ChainError>,
     },
-    /// The chains that have changed. Each replaces that of its group.
+    /// The chain views that have changed. Each replaces the previous view of its group.
     Chains(Vec<ChainView>),
-    /// The groups whose chains are still this node's.
+    /// The groups for which this node still has a chain.
     ChainsKept(Vec<GroupId>),
-    /// The answer to [`ToConsensus::Attest`].
+    /// The response to [`ToConsensus::Attest`].
     Attested {
-        /// Number of the call that is answered.
+        /// The call id from the request.
         call: u64,
         /// The item with its signatures.
         result: Result<Box<Attested>, ChainError>,
@@ -218,8 +220,8 @@ pub enum FromConsensus {
 pub struct Target {
     /// `ip:port` to dial.
     pub addr: String,
-    /// The member that is expected there; `None` during bootstrap.
+    /// The member expected at this address, or `None` during bootstrap.
     pub node: Option<NodeId>,
-    /// Name and incarnation of the member whose row has this address, also while it is not expected.
+    /// Name and incarnation of the member whose metadata record has this address, even while `node` is `None`.
     pub member: Option<(String, RandomId)>,
 }

@@ -3,30 +3,31 @@
 use serde::{Deserialize, Serialize};
 use std::fmt;
 
-/// A replication group. 0 is the meta group; data groups count from 1.
+/// Identifies a replication group. Group 0 is the meta group, and data groups start at 1.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct GroupId(pub u32);
 
-/// The meta group: members, ids, range descriptors, settings.
+/// The meta group, which stores members, ids, range descriptors and settings.
 pub const META_GROUP: GroupId = GroupId(0);
 /// The first data group, which holds the whole key space until it is split.
 pub const FIRST_DATA_GROUP: GroupId = GroupId(1);
 
-/// Set in the id of a journal.
+/// The bit that marks a group id as a journal.
 const JOURNAL_BIT: u32 = 1 << 31;
 
 impl GroupId {
-    /// The journal of this group in BFT mode: a log without a state machine, of what this node has seen and signed.
+    /// Returns the id of this group's BFT journal, a log without a state machine that records what this node has seen
+    /// and signed.
     pub const fn journal(self) -> GroupId {
         GroupId(self.0 | JOURNAL_BIT)
     }
 
-    /// Whether this is a [`GroupId::journal`].
+    /// Returns whether this id refers to a journal. See [`GroupId::journal`].
     pub fn is_journal(self) -> bool {
         self.0 & JOURNAL_BIT != 0
     }
 
-    /// Whether this is the meta group.
+    /// Returns whether this is the meta group.
     pub fn is_meta(self) -> bool {
         self == META_GROUP
     }
@@ -40,7 +41,7 @@ impl fmt::Display for GroupId {
     }
 }
 
-/// A replica of a group; allocated per placement and never reused.
+/// Identifies a replica. Ids are allocated per placement and never reused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct ReplicaId(pub u64);
 impl fmt::Display for ReplicaId {
@@ -58,31 +59,33 @@ impl fmt::Display for NodeId {
     }
 }
 
-/// A random 128-bit value, drawn once and never reused: cluster ids, incarnations, link generations, start ids.
+/// A random 128-bit id that is never reused. It identifies clusters, incarnations, link generations and supervisor
+/// runs.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct RandomId(pub u128);
 impl RandomId {
-    /// A fresh one from the kernel's random source.
+    /// Generates an id from the kernel's random source.
     ///
     /// # Panics
-    /// If the kernel's random source fails, which Linux does not do after boot.
+    /// Panics if the random source fails, which does not happen on Linux after boot.
     pub fn draw() -> Self {
         let mut bytes = [0u8; 16];
         crate::world::draw(&mut bytes);
         RandomId(u128::from_le_bytes(bytes))
     }
-    /// The same with a node's id in its upper 32 bits. In BFT mode a node may use only such sessions (BFT-10).
+    /// Derives an id with `node` in its upper 32 bits. In BFT mode, a node may use only session ids that it owns in
+    /// this way (BFT-10).
     #[must_use]
     pub fn owned_by(self, node: NodeId) -> Self {
         RandomId(u128::from(node.0) << 96 | self.0 >> 32)
     }
 
-    /// The node of [`RandomId::owned_by`].
+    /// Returns the node id embedded by [`RandomId::owned_by`].
     pub fn owner(self) -> NodeId {
         NodeId((self.0 >> 96) as u64)
     }
 
-    /// Parses what [`fmt::Display`] prints: 32 hexadecimal digits.
+    /// Parses 32 hexadecimal digits, as printed by [`fmt::Display`].
     pub fn parse(text: &str) -> Option<Self> {
         if text.len() != 32 {
             return None;
@@ -101,8 +104,7 @@ impl fmt::Debug for RandomId {
     }
 }
 
-/// The place of an entry in a group's log: the term that proposed it, and its index. Indexes start at 0, with
-/// the first members.
+/// The term and index of an entry in a group's log. Index 0 holds the initial membership.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct LogPosition {
     /// Term of the leader that proposed the entry.
@@ -121,13 +123,13 @@ impl fmt::Display for LogPosition {
 pub struct Vote {
     /// The latest term that the replica has seen.
     pub term: u64,
-    /// The replica voted for; `None` when the term was only seen.
+    /// The replica that received the vote, or `None` if no vote was cast in this term.
     pub voted_for: Option<ReplicaId>,
-    /// Whether a quorum granted it, so that `voted_for` leads the term.
+    /// Whether a quorum granted the vote, which makes `voted_for` the leader of the term.
     pub committed: bool,
 }
 
-/// Names an operation on a log ring, never reused: the link's generation and the end position of its record.
+/// Uniquely identifies an operation on a log ring by the ring's generation and the end position of its record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct OperationId {
     /// Generation of the ring.
@@ -136,21 +138,21 @@ pub struct OperationId {
     pub position: u64,
 }
 
-/// A 64-bit hybrid logical clock: milliseconds since 1970 in the upper 46 bits, a counter in the lower 18.
+/// A 64-bit hybrid logical timestamp, with Unix milliseconds in the upper 46 bits and a counter in the lower 18.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize, Default)]
 pub struct Revision(pub u64);
 impl Revision {
-    /// Bits of the counter.
+    /// Width of the counter in bits.
     pub const COUNTER_BITS: u32 = 18;
-    /// The earliest revision of a millisecond.
+    /// Returns the earliest revision within a millisecond.
     pub fn from_unix_ms(unix_ms: u64) -> Self {
         Revision(unix_ms << Self::COUNTER_BITS)
     }
-    /// The millisecond that the revision belongs to.
+    /// Returns the revision's time in Unix milliseconds.
     pub fn unix_ms(self) -> u64 {
         self.0 >> Self::COUNTER_BITS
     }
-    /// The next revision.
+    /// Returns the next revision.
     pub fn next(self) -> Self {
         Revision(self.0 + 1)
     }

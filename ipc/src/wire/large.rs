@@ -1,7 +1,7 @@
-//! Large byte strings in messages, which are not copied more often than the rings do: what comes stays a part of the received record, and
-//! what is sent goes into the ring from where it lies.
+//! Avoids copying large byte strings, except into and out of a ring. A decoded field shares the buffer of the received
+//! record, and a sent field is copied straight from its own buffer into the ring.
 //!
-//! A field takes part with `#[serde(with = "large")]`. Its encoding is that of [`Bytes`].
+//! A field opts in with `#[serde(with = "large")]`. Its encoding is the same as that of [`Bytes`].
 
 use super::{Appender, WireError, decode, encode_into};
 use bytes::Bytes;
@@ -11,17 +11,17 @@ use serde::{Deserializer, Serialize, Serializer};
 use std::cell::RefCell;
 use std::fmt;
 
-/// From so many bytes on a copy costs more than what it takes to do without.
+/// The field size from which copying costs more than avoiding the copy.
 pub const LARGE_BYTES: usize = 4 << 10;
 
 thread_local! {
-    /// The record that is decoded.
+    /// The record that is being decoded.
     static RECORD: RefCell<Option<Bytes>> = const { RefCell::new(None) };
-    /// The field that is encoded next; the outer `None`: nobody asks for it.
+    /// The next large field to be encoded. The outer `Option` is `None` unless an encoder is collecting large fields.
     static FIELD: RefCell<Option<Option<Bytes>>> = const { RefCell::new(None) };
 }
 
-/// Sets a thread's variable while it lives.
+/// A guard that sets a thread-local variable and restores its previous value on drop.
 struct Scope<T: 'static>(&'static std::thread::LocalKey<RefCell<Option<T>>>, Option<T>);
 
 impl<T> Scope<T> {
@@ -36,10 +36,11 @@ impl<T> Drop for Scope<T> {
     }
 }
 
-/// Decodes a whole message, whose large fields stay parts of `record`: its memory is freed when the last of them is dropped.
+/// Decodes a complete message. Its large fields share the buffer of `record`, which stays allocated until the last of
+/// them is dropped.
 ///
 /// # Errors
-/// As [`decode`].
+/// Returns an error under the same conditions as [`decode`].
 pub fn decode_record<T: DeserializeOwned>(record: &Bytes) -> Result<T, WireError> {
     let _record = (record.len() >= LARGE_BYTES).then(|| Scope::set(&RECORD, record.clone()));
     decode(record)
@@ -54,7 +55,7 @@ fn take_field(bytes: &[u8]) -> Option<Bytes> {
     FIELD.with_borrow_mut(|field| field.as_mut()?.take_if(is_field))
 }
 
-/// Counts the bytes of a message, and those outside of large fields.
+/// Measures the encoded size of a message with and without its large fields.
 #[derive(Default)]
 struct Sizes {
     small: usize,
@@ -85,7 +86,7 @@ impl Flavor for Sizes {
     }
 }
 
-/// Takes large fields as they are.
+/// A postcard flavor that collects large fields by reference instead of copying them.
 struct Parts<'a> {
     small: Appender<'a>,
     large: &'a mut Vec<(usize, Bytes)>,
@@ -113,12 +114,12 @@ impl Flavor for Parts<'_> {
     }
 }
 
-/// A message in its encoding, of which large fields are parts of their own.
+/// An encoded message whose large fields are held in separate buffers.
 #[derive(Clone, Debug, Default)]
 pub struct Encoded {
-    /// All but those.
+    /// The encoding without the large fields.
     small: Vec<u8>,
-    /// Each with the length of `small` before it.
+    /// The large fields, each with the offset in `small` at which it belongs.
     large: Vec<(usize, Bytes)>,
     len: usize,
 }
@@ -127,7 +128,7 @@ impl Encoded {
     /// Encodes a message.
     ///
     /// # Panics
-    /// As [`super::encode`].
+    /// Panics under the same conditions as [`super::encode`].
     pub fn of<T: Serialize>(message: &T) -> Encoded {
         let field = Scope::set(&FIELD, None);
         let sizes = postcard::serialize_with_flavor(message, Sizes::default());
@@ -144,13 +145,13 @@ impl Encoded {
         Encoded { small, large, len }
     }
 
-    /// Puts another message into this one's last field, a byte string that is empty so far.
+    /// Embeds the message `last` as this message's final field, which must be an empty byte string.
     ///
     /// # Panics
-    /// This one ends otherwise.
+    /// Panics if this message does not end with an empty field.
     #[must_use]
     pub fn with_last(mut self, last: Encoded) -> Encoded {
-        assert_eq!(self.small.pop(), Some(0), "an empty field ends the message");
+        assert_eq!(self.small.pop(), Some(0), "the message must end with an empty field");
         encode_into(&last.len, &mut self.small);
         let before = self.small.len();
         self.small.extend_from_slice(&last.small);
@@ -161,22 +162,22 @@ impl Encoded {
         self
     }
 
-    /// Bytes of the message.
+    /// Returns the encoded size in bytes.
     pub fn len(&self) -> usize {
         self.len
     }
 
-    /// Whether it has none.
+    /// Returns whether the encoding is empty.
     pub fn is_empty(&self) -> bool {
         self.len == 0
     }
 
-    /// The whole message, if it is in one piece.
+    /// Returns the message as a single slice, or `None` if it has separate large fields.
     pub fn whole(&self) -> Option<&[u8]> {
         self.large.is_empty().then_some(&self.small)
     }
 
-    /// Its parts, in order.
+    /// Returns the slices that make up the message, in order.
     pub fn parts(&self) -> impl Iterator<Item = &[u8]> + Clone {
         let ends = self.large.iter().map(|(at, _)| *at);
         let begins = std::iter::once(0).chain(ends.clone());
@@ -197,7 +198,7 @@ impl From<Vec<u8>> for Encoded {
 /// Encodes a field.
 ///
 /// # Errors
-/// The serializer's.
+/// Propagates errors from the serializer.
 pub fn serialize<S: Serializer>(field: &Bytes, serializer: S) -> Result<S::Ok, S::Error> {
     if field.len() >= LARGE_BYTES {
         FIELD.with_borrow_mut(|next| {
@@ -212,7 +213,7 @@ pub fn serialize<S: Serializer>(field: &Bytes, serializer: S) -> Result<S::Ok, S
 /// Decodes a field.
 ///
 /// # Errors
-/// The deserializer's.
+/// Propagates errors from the deserializer.
 pub fn deserialize<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Bytes, D::Error> {
     struct Field;
     impl Visitor<'_> for Field {
@@ -308,7 +309,7 @@ mod tests {
         let decoded: Message = decode_record(&record).unwrap();
         assert_eq!(decoded, message);
         assert!(!is_part(&decoded.first) && !is_part(&decoded.plain) && is_part(&decoded.second));
-        // Another message of this thread is no part of it.
+        // A later message decoded on this thread does not share the record's buffer.
         let copied: Message = decode(&encode(&message)).unwrap();
         assert_eq!(copied, message);
         assert!(!is_part(&copied.second));

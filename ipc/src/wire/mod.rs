@@ -1,20 +1,20 @@
 //! All messages that daemons exchange over rings.
 //!
-//! Every message is a serde type in postcard encoding (little-endian varints, no self-description). Both ends of a
-//! link are always the same executable (ARCHITECTURE.md), so that the ring encoding needs no compatibility rules; what is
-//! written to disk or sent to another node says so in its doc comment and carries a version of its own. Decoders never
-//! panic: hostile bytes give a [`WireError`].
+//! Every message is a serde type encoded with postcard, which uses little-endian varints and is not self-describing.
+//! Both ends of a link always run the same executable (ARCHITECTURE.md), so ring messages need no compatibility rules.
+//! Types that are stored on disk or sent to other nodes are documented as such and versioned separately. Decoders never
+//! panic: malformed input yields a [`WireError`].
 //!
-//! | lane | direction | message |
+//! | Channel | Direction | Message |
 //! |---|---|---|
-//! | log (a shard) | consensusd -> storaged | [`storage::ToStorage`] |
-//! | log (a shard) | storaged -> consensusd | [`storage::FromStorage`] |
+//! | log (per shard) | consensusd -> storaged | [`storage::ToStorage`] |
+//! | log (per shard) | storaged -> consensusd | [`storage::FromStorage`] |
 //! | client | gatewayd -> consensusd | [`gateway::ToConsensus`] |
 //! | client | consensusd -> gatewayd | [`gateway::FromConsensus`] |
 //! | peer | both | [`peer::PeerIn`], [`peer::PeerOut`] |
 //! | bulk | both | [`peer::PeerIn`], [`peer::PeerOut`] with appends and snapshots |
-//! | read (a reader) | gatewayd -> storaged | [`read::ReadCall`] |
-//! | read (a reader) | storaged -> gatewayd | [`read::ReadReply`] |
+//! | read (per reader) | gatewayd -> storaged | [`read::SentReadCall`] |
+//! | read (per reader) | storaged -> gatewayd | [`read::ReadReply`] |
 
 pub mod bft;
 pub mod gateway;
@@ -34,17 +34,17 @@ pub use large::{Encoded, decode_record};
 use postcard::ser_flavors::{Flavor, Size};
 use serde::{Deserialize, Serialize};
 
-/// A message that could not be decoded.
+/// An error from decoding a message.
 #[derive(Debug, thiserror::Error)]
 #[error("cannot decode {what}: {source}")]
 pub struct WireError {
     /// The type that was expected.
     pub what: &'static str,
-    /// What the decoder met.
+    /// The decoder's error.
     pub source: postcard::Error,
 }
 
-/// Copies slices whole; postcard's own flavor would append them byte by byte.
+/// A postcard flavor that appends whole slices. The built-in flavor appends them byte by byte.
 struct Appender<'a>(&'a mut Vec<u8>);
 
 impl Flavor for Appender<'_> {
@@ -67,18 +67,19 @@ impl Flavor for Appender<'_> {
     }
 }
 
-/// Encodes `message`, appending to `out`.
+/// Encodes `message` and appends it to `out`.
 ///
 /// # Panics
-/// Never for the types of this module: they hold no maps with unknown length and no borrowed custom serializers.
+/// Panics if serialization fails. This cannot happen for the types in this module, which have no maps of unknown length
+/// and no borrowed custom serializers.
 pub fn encode_into<T: Serialize>(message: &T, out: &mut Vec<u8>) {
     postcard::serialize_with_flavor(message, Appender(out)).expect("wire types always encode");
 }
 
-/// Encodes `message` into a fresh buffer of its size.
+/// Encodes `message` into a new buffer of exactly the required size.
 ///
 /// # Panics
-/// As [`encode_into`].
+/// Panics under the same conditions as [`encode_into`].
 pub fn encode<T: Serialize>(message: &T) -> Vec<u8> {
     let bytes = postcard::serialize_with_flavor(message, Size::default());
     let mut out = Vec::with_capacity(bytes.expect("wire types always encode"));
@@ -86,16 +87,19 @@ pub fn encode<T: Serialize>(message: &T) -> Vec<u8> {
     out
 }
 
-/// Decodes the message that `bytes` begin with, and returns what follows it.
+/// Decodes the message at the start of `bytes` and returns it with the remaining bytes.
 ///
 /// # Errors
-/// They begin with none.
+/// Returns an error if `bytes` does not start with a valid message.
 pub fn decode_first<'a, T: Deserialize<'a>>(bytes: &'a [u8]) -> Result<(T, &'a [u8]), WireError> {
     let what = std::any::type_name::<T>();
     postcard::take_from_bytes::<T>(bytes).map_err(|source| WireError { what, source })
 }
 
-/// Decodes one whole message; bytes left over are an error.
+/// Decodes exactly one message.
+///
+/// # Errors
+/// Returns an error if the message is invalid or followed by trailing bytes.
 pub fn decode<'a, T: Deserialize<'a>>(bytes: &'a [u8]) -> Result<T, WireError> {
     let (message, rest) = decode_first(bytes)?;
     if rest.is_empty() {

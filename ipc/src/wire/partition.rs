@@ -1,61 +1,62 @@
-//! What the daemons of one node tell each other of partitions.
+//! Partition status that the daemons of a node exchange.
 
 use super::lasting::log::KeyRange;
 use super::lasting::partition::SplitRefusal;
 use super::{GroupId, NodeId};
 use serde::{Deserialize, Serialize};
 
-/// A partition as this node's state machine has it.
+/// The state of a partition in this node's state machine.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PartitionState {
-    /// Its group.
+    /// The partition's group.
     pub group: GroupId,
-    /// The group's level.
+    /// The group's format level.
     pub level: u32,
-    /// Its keys.
+    /// The partition's key range.
     pub range: KeyRange,
-    /// Bytes of its keys and values, with those that are still to be swept.
+    /// Total size of the keys and values, including those not yet swept.
     pub bytes: u64,
-    /// The last child that it has decided on, and why it has refused that one, if it has.
+    /// The child of the most recently decided split, with the reason if the split was rejected.
     pub last_split: Option<(GroupId, Option<SplitRefusal>)>,
-    /// Whether it takes no writes until that child has a leader.
+    /// Whether writes are blocked until the child in `last_split` has a leader.
     pub is_splitting: bool,
-    /// Whether it still holds keys outside of its range.
+    /// Whether the partition still holds keys outside its range.
     pub is_sweeping: bool,
-    /// The children whose first state this node can cut from it.
+    /// The children whose initial state this node can clone from this partition.
     pub cuts: Vec<GroupId>,
 }
 
-/// What a cluster does with its partitions. It changes when the files of all members say the same.
+/// The cluster-wide partition settings. They change once the configuration files of all members agree.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PartitionSettings {
-    /// `cluster.replication_factor` with `placement = "spread"`; `None`: each node has each partition.
+    /// The value of `cluster.replication_factor` with `placement = "spread"`, or `None` if every node holds every
+    /// partition.
     pub spread: Option<u32>,
-    /// `cluster.split_bytes`; 0: no partition is split for its size.
+    /// The value of `cluster.split_bytes`. Zero disables size-based splits.
     pub split_bytes: u64,
 }
 
-/// What the row of a partition wants, and what its leader reports.
+/// A partition's desired placement from its metadata record, and the status that its leader reports.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PartitionView {
-    /// Bytes of its keys and values; `None`: no leader has reported them.
+    /// Total size of the keys and values, or `None` if no leader has reported it.
     pub bytes: Option<u64>,
-    /// The node that is to lead it.
+    /// The node that should lead the partition.
     pub preferred_leader: Option<NodeId>,
-    /// Nodes that get a replica, or a vote.
+    /// Nodes that are gaining a replica or becoming voters.
     pub arriving: Vec<NodeId>,
-    /// Nodes that give theirs up.
+    /// Nodes that are losing their replica or vote.
     pub leaving: Vec<NodeId>,
-    /// Whether an operator has chosen its replicas.
+    /// Whether an operator has pinned the replica placement.
     pub are_replicas_pinned: bool,
-    /// Whether an operator has chosen its leader.
+    /// Whether an operator has pinned the leader.
     pub is_leader_pinned: bool,
-    /// Whether it is being split.
+    /// Whether a split is in progress.
     pub is_splitting: bool,
-    /// Whether it still holds keys of another partition.
+    /// Whether the partition still holds keys that belong to another partition.
     pub is_sweeping: bool,
-    /// Whether nothing has happened in it for a while.
+    /// Whether the partition is asleep after a period of inactivity.
     pub is_asleep: bool,
-    /// Whether this node has a replica that can be read.
+    /// Whether this node has a readable replica.
     pub is_here: bool,
 }

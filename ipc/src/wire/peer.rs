@@ -1,17 +1,17 @@
-//! Peer traffic: frames of consensusd to other nodes, which gatewayd carries.
+//! Peer traffic that gatewayd relays between consensusd and other nodes.
 //!
-//! gatewayd keeps one outgoing stream to each target and sends requests and responses on it, in order. A stream that is lost
-//! loses what was in flight: consensusd sends again, or treats it as a network error. Peer-lane frames go first; bulk-lane frames
-//! have a connection of their own.
+//! gatewayd maintains one outgoing stream per target and sends both requests and responses on it, in order. If a stream
+//! fails, its in-flight frames are lost, and consensusd either retries or treats the loss as a network error. Frames on
+//! the peer channel have priority, and the bulk channel uses a separate connection.
 
 use super::lasting::hello::PeerHello;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-/// What consensusd sends to gatewayd on the peer and bulk lanes.
+/// A message from consensusd to gatewayd on the peer or bulk channel.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum PeerOut {
-    /// Sends a frame to a target. Without a live stream it is dropped, and [`PeerIn::Unsent`] is the answer.
+    /// Sends a frame to a target. If the stream is down, gatewayd drops the frame and responds with [`PeerIn::Unsent`].
     Frame {
         /// `ip:port` of a target.
         addr: String,
@@ -21,62 +21,64 @@ pub enum PeerOut {
     },
 }
 
-/// What gatewayd sends to consensusd on the peer and bulk lanes.
+/// A message from gatewayd to consensusd on the peer or bulk channel.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum PeerIn {
-    /// A frame has come from another node.
+    /// A frame received from another node.
     Frame {
-        /// Who sent it, from the hello of its stream.
+        /// The sender, as identified by the stream's handshake.
         from: Box<PeerHello>,
         /// The frame.
         #[serde(with = "crate::wire::large")]
         frame: Bytes,
     },
-    /// The outgoing stream to a target is up; the peer's hello answered ours.
+    /// The outgoing stream to a target has completed its handshake.
     Up {
         /// `ip:port` of the target.
         addr: String,
         /// The peer's hello.
         peer: Box<PeerHello>,
     },
-    /// The outgoing stream to a target is down, or could not be made. Sent when that begins and when `why` changes; on the peer
-    /// lane [`DownReason::Refused`] is sent at every attempt, since each frame that comes late takes back the evidence that the
-    /// node is gone.
+    /// The outgoing stream to a target has failed or could not be opened.
+    ///
+    /// This is sent on the first failure and whenever `reason` changes. On the peer channel, [`DownReason::Refused`] is
+    /// sent after every attempt, because any delayed frame from the node invalidates the earlier evidence that it is
+    /// down.
     Down {
         /// `ip:port` of the target.
         addr: String,
         /// The last attempt's error.
         why: DownReason,
     },
-    /// A frame was dropped since its stream is down or full.
+    /// A frame was dropped because its stream is down or full.
     Unsent {
         /// `ip:port` of the target.
         addr: String,
     },
 }
 
-/// The stream to a peer, and the lane to gatewayd, that a frame takes.
+/// Selects the peer stream and IPC channel that carry a frame.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Way {
-    /// The peer lane: frames that must not wait.
+    /// The peer channel, for latency-sensitive frames.
     Peer,
-    /// The bulk lane: snapshots and appends.
+    /// The bulk channel, for snapshots and appends.
     Bulk,
 }
 
-/// Why an outgoing stream is down.
+/// The reason why an outgoing stream is down.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum DownReason {
-    /// The connection was refused: nobody listens, which is strong evidence that the whole node is gone.
+    /// The connection was refused. No process is listening, which is strong evidence that the whole node is down.
     Refused,
-    /// It was closed or reset.
+    /// The connection was closed or reset.
     Closed,
-    /// It could not be reached in time.
+    /// The peer could not be reached in time.
     Unreachable,
-    /// The peer refused us: wrong protocol version or wrong cluster.
+    /// The peer rejected this node because the protocol version or cluster does not match.
     Rejected,
-    /// The peer refused us: its cluster goes on for ours, which has lost its majority.
+    /// The peer rejected this node because the cluster lost its majority and was recovered as the peer's cluster.
     Recovered,
-    /// One of the two does not take the other's certificate, or its lack of one.
+    /// One side rejected the other's certificate, or required one that was not presented.
     Tls,
 }

@@ -1,50 +1,50 @@
-//! Reads of a replica's state machine: gatewayd asks a reader thread of storaged.
+//! State machine reads, which gatewayd sends to storaged's reader threads.
 
 use super::lasting::forwarded::{ReadError, ReadRequest, ReadResponse};
 use super::lasting::inquiry::{Answer, Inquiry, InquiryError};
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
 
-/// A read that gatewayd asks a reader thread for.
+/// A request from gatewayd to a reader thread.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ReadCall {
-    /// Number of the call, which the reply repeats.
+    /// The call id, echoed in the reply.
     pub call: u64,
-    /// How long somebody waits for the reply, in milliseconds from when the call was sent. The reader waits so long for
-    /// `min_index` to be applied, and drops the call after it.
+    /// The caller's timeout in milliseconds, measured from when the call was sent. The reader waits at most this long
+    /// for `min_index` to be applied and then drops the call.
     pub wait_ms: u32,
-    /// Whether to wait also until the requested revision is applied; of changes: until there is a later one.
+    /// Whether to also wait until the requested revision is applied. A query for changes waits until a later revision
+    /// exists.
     pub awaits_revision: bool,
-    /// What is asked.
+    /// The read to perform.
     pub read: Read,
 }
 
-/// What a reader is asked for.
+/// The operation of a [`ReadCall`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Read {
-    /// Group, keys and revision. [`ReadReply::Reply`] answers it.
+    /// A read of keys. The response is [`ReadReply::Keys`].
     Keys(ReadRequest),
-    /// Anything else. [`ReadReply::Answer`] answers it.
+    /// Any other query. The response is [`ReadReply::LocalQuery`].
     Inquiry(Box<Inquiry>),
 }
 
-/// What gatewayd sends to a reader: a call with the time when it was sent, so that a reader that is behind, or started after it,
-/// drops calls for whose reply nobody waits any more.
+/// A [`ReadCall`] with its send time, which lets a lagging or restarted reader drop calls that have already timed out.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SentReadCall {
-    /// When it was sent, in microseconds of the machine's monotonic clock, which its processes share.
+    /// The send time in microseconds on the system's monotonic clock, which all processes share.
     pub sent_us: u64,
     /// The read.
     pub call: ReadCall,
 }
 
 impl SentReadCall {
-    /// A call that is sent now.
+    /// Timestamps `call` with the current time.
     pub fn now(call: ReadCall) -> SentReadCall {
         SentReadCall { sent_us: machine_us(), call }
     }
 
-    /// How much longer somebody waits for the reply.
+    /// Returns the time remaining until the call times out.
     pub fn left(&self) -> Duration {
         let wait = Duration::from_millis(u64::from(self.call.wait_ms));
         let age = Duration::from_micros(machine_us().saturating_sub(self.sent_us));
@@ -52,32 +52,33 @@ impl SentReadCall {
     }
 }
 
-/// The machine's clock and not the simulation's, in which there are no readers.
+/// Returns the system's monotonic time in microseconds. This bypasses the simulated clock, because simulations have no
+/// reader threads.
 fn machine_us() -> u64 {
-    let now = nix::time::clock_gettime(nix::time::ClockId::CLOCK_MONOTONIC).expect("CLOCK_MONOTONIC is always there");
+    let now = nix::time::clock_gettime(nix::time::ClockId::CLOCK_MONOTONIC).expect("CLOCK_MONOTONIC should be available");
     u64::try_from(Duration::from(now).as_micros()).unwrap_or(u64::MAX)
 }
 
-/// What a reader sends to gatewayd.
+/// A message from a reader thread to gatewayd.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ReadReply {
-    /// The first message of each run of a reader: calls without a reply must be sent again.
+    /// The first message of each run of a reader. gatewayd must then resend all pending calls.
     Up {
-        /// How often the reader has attached to this ring.
+        /// Number of times the reader has attached to this ring.
         attachment: u64,
     },
-    /// The reply to a call.
+    /// The response to [`Read::Keys`].
     Reply {
-        /// Number of the call that is answered.
+        /// The call id from the request.
         call: u64,
-        /// What was read, or why nothing was.
+        /// The result of the read.
         result: Result<ReadResponse, ReadError>,
     },
-    /// The reply to an inquiry.
+    /// The response to [`Read::LocalQuery`].
     Answer {
-        /// Number of the call that is answered.
+        /// The call id from the request.
         call: u64,
-        /// The answer, or why there is none.
+        /// The result of the query.
         result: Result<Answer, InquiryError>,
     },
 }

@@ -1,9 +1,11 @@
-//! Messages between consensusd and storaged on a shard's log lane.
+//! Messages between consensusd and storaged on a shard's log channel.
 //!
-//! The consensusd -> storaged ring is one ordered stream of operations. Its head is published only past operations that
-//! are **durable** (or need no durability: requests), so the head is the acknowledgement: an append whose record ends at
-//! position P is durable once `head >= P`. Requests carry a number; storaged answers them on the other ring. After
-//! [`FromStorage::Up`] consensusd sends again every request that has no answer; all requests are idempotent.
+//! The ring from consensusd to storaged is a single ordered stream of operations. Its head advances only past
+//! operations that are **durable** or, like requests, need no durability. The head is therefore the acknowledgement: an
+//! append whose record ends at position P is durable once `head >= P`.
+//!
+//! Requests carry an id, and storaged responds on the opposite ring. All requests are idempotent, and consensusd
+//! resends the pending ones after [`FromStorage::Up`].
 
 use super::lasting::forwarded::{ReadError, ReadRequest, ReadResponse};
 use super::lasting::log::{KeyRange, LogEntry, NodeRecord, SnapshotChunk, SnapshotMeta};
@@ -13,139 +15,142 @@ use super::{GroupId, LogPosition, NodeId, OperationId, RandomId, ReplicaId, Vote
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-/// What consensusd sends to storaged.
+/// A message from consensusd to storaged. Operations marked as durable are on disk when they are acknowledged.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ToStorage {
-    /// The first message of each run of consensusd, and again when it needs the state at a later moment. storaged finishes every
-    /// earlier operation in the ring, then answers with [`FromStorage::Recovered`].
+    /// Requests the shard's durable state. consensusd sends this first in each run, and again whenever it needs the
+    /// current state. storaged completes all earlier operations in the ring and then responds with
+    /// [`FromStorage::Recovered`].
     Hello {
-        /// How often consensusd has attached to this ring. The answer repeats it.
+        /// Number of times consensusd has attached to this ring, echoed in the response.
         attachment: u64,
-        /// Number of the Hello within the run. The answer repeats it.
+        /// The sequence number of this `Hello` within the run, echoed in the response.
         number: u64,
     },
-    /// Creates an empty replica; creating an existing one with the same replica id changes nothing. Durable.
+    /// Creates an empty replica, unless it already exists with the same replica id. Durable.
     CreateReplica {
         /// The replica's group.
         group: GroupId,
         /// Id of the new replica, never used before.
         replica: ReplicaId,
-        /// The keys that it holds.
+        /// The replica's key range.
         range: KeyRange,
     },
-    /// Removes a replica with its log and state, for ever: its id is never used again. To be sent once the group has ended here. Durable.
+    /// Permanently removes a replica with its log and state. Its id is never reused. Send this only after the group has
+    /// stopped on this node. Durable.
     DropReplica {
         /// The replica's group.
         group: GroupId,
-        /// Its id.
+        /// The replica id.
         replica: ReplicaId,
     },
     /// Writes a group's vote. Durable.
     SaveVote {
-        /// The group that votes.
+        /// The group that the vote belongs to.
         group: GroupId,
-        /// Replaces the group's last one.
+        /// The vote, which replaces the previous one.
         vote: Vote,
     },
-    /// Appends entries; the first follows the log's last entry, or truncation has gone before. Durable.
+    /// Appends entries. The first must directly follow the last entry of the log, after any preceding truncation.
+    /// Durable.
     Append {
-        /// The group of the log.
+        /// The group that owns the log.
         group: GroupId,
-        /// The entries, contiguous.
+        /// The entries, which must be contiguous.
         entries: Vec<LogEntry>,
     },
-    /// Drops every entry after `last` (`None`: all). Durable.
+    /// Removes every entry after `last`, or all entries if `last` is `None`. Durable.
     Truncate {
-        /// The group of the log.
+        /// The group that owns the log.
         group: GroupId,
-        /// The last entry kept.
+        /// The last entry to keep.
         last: Option<LogPosition>,
     },
-    /// Deletes the entries up to and including `upto`. Durable. Beyond the persisted applied position it is an error that ends
-    /// storaged (invariant STO-PURGE).
+    /// Deletes the entries up to and including `upto`. Purging past the persisted applied position is fatal to storaged
+    /// (STO-PURGE). Durable.
     Purge {
-        /// The group of the log.
+        /// The group that owns the log.
         group: GroupId,
-        /// The last entry deleted.
+        /// The last entry to delete.
         upto: LogPosition,
     },
-    /// Saves a commit position with the next log write, or after a quiet moment. The only operation that may not be durable when
-    /// it is acknowledged.
+    /// Saves a commit position with the next log write, or after a short idle period. This is the only operation that
+    /// can be acknowledged before it is durable.
     SaveCommitted {
-        /// The group of the log.
+        /// The group that owns the log.
         group: GroupId,
-        /// The last committed entry; `None`: there is none.
+        /// The last committed entry, if any.
         committed: Option<LogPosition>,
     },
-    /// Replaces a small record of the node itself (identity, bootstrap). Durable.
+    /// Writes a small node-local record, such as the identity or bootstrap state. Durable.
     SaveNodeRecord {
-        /// The record, whose name says which one it replaces.
+        /// The record, which replaces any record of the same name.
         record: NodeRecord,
     },
-    /// A request, which [`FromStorage::Answer`] answers.
+    /// A request. The response is [`FromStorage::Response`].
     Request {
-        /// Number of the request, which the answer repeats.
+        /// The request id, echoed in the response.
         request: u64,
-        /// What to do or read.
+        /// The operation to perform.
         body: StorageRequest,
     },
 }
 
-/// Requests that storaged answers with a [`StorageAnswer`].
+/// A request to which storaged responds with a [`StorageResponse`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum StorageRequest {
-    /// Applies committed entries up to and including `upto`. Entries that are applied already are skipped.
+    /// Applies committed entries up to and including `upto`, skipping those already applied.
     Apply {
-        /// The group whose state machine applies them.
+        /// The group that owns the state machine.
         group: GroupId,
-        /// First index whose outcome the answer has; `u64::MAX`: none.
+        /// The first index whose outcome is returned, or `u64::MAX` to return none.
         results_from: u64,
         /// The last entry to apply.
         upto: LogPosition,
     },
-    /// Reads log entries `[from, to)`, stopping after `max_bytes` but never before one entry.
+    /// Reads the log entries in `[from, to)`. It stops after `max_bytes`, but not before the first entry.
     ReadLog {
-        /// The group of the log.
+        /// The group that owns the log.
         group: GroupId,
         /// First index to read.
         from: u64,
         /// First index after the range.
         to: u64,
-        /// Bytes after which the answer stops.
+        /// The response size in bytes after which reading stops.
         max_bytes: u32,
     },
     /// Reads the state machine, without waiting for an index.
     Read(ReadRequest),
-    /// Flushes the state machine, and answers with what is persisted then.
+    /// Flushes the state machine and returns the metadata of the persisted state.
     BuildSnapshot {
-        /// The group of the state machine.
+        /// The group that owns the state machine.
         group: GroupId,
     },
-    /// What is persisted already, and so can be a snapshot without a flush. `None`: nothing is.
+    /// Returns the metadata of the already persisted state, if any, which can serve as a snapshot without a flush.
     CurrentSnapshot {
-        /// The group of the state machine.
+        /// The group that owns the state machine.
         group: GroupId,
     },
     /// Opens a snapshot for reading at a pinned sequence number.
     OpenSnapshot {
-        /// The group of the state machine.
+        /// The group that owns the state machine.
         group: GroupId,
     },
     /// Reads the next chunk of an open snapshot.
     ReadSnapshot {
         /// Handle from `OpenSnapshot`.
         snapshot: RandomId,
-        /// `next` of the chunk before; empty at first.
+        /// The `next` cursor of the previous chunk, or empty for the first chunk.
         cursor: Bytes,
-        /// Bytes after which the chunk ends.
+        /// The chunk size in bytes after which reading stops.
         max_bytes: u32,
     },
-    /// Closes a snapshot, so that its old data can be deleted; or drops one that is received.
+    /// Closes an open snapshot so that its old data can be deleted, or aborts an incoming transfer.
     CloseSnapshot {
         /// Handle from `OpenSnapshot`, or the id of a transfer.
         snapshot: RandomId,
     },
-    /// Starts to receive a snapshot into a new tree; the id of one that was started before starts it anew.
+    /// Starts receiving a snapshot into a new tree. Reusing the id of an earlier transfer restarts that transfer.
     BeginInstall {
         /// The group that the snapshot is for.
         group: GroupId,
@@ -156,12 +161,13 @@ pub enum StorageRequest {
     InstallChunk {
         /// Id from `BeginInstall`.
         install: RandomId,
-        /// Number of the chunk, from 0; a repeated one is answered and ignored.
+        /// The chunk index, starting at 0. A duplicate is acknowledged and ignored.
         number: u64,
         /// The chunk's items.
         chunk: SnapshotChunk,
     },
-    /// Makes the received tree the replica's state, by one manifest record. Durable when answered.
+    /// Installs the received tree as the replica's state with a single manifest record. The change is durable before
+    /// the response is sent.
     FinishInstall {
         /// The group that the snapshot is for.
         group: GroupId,
@@ -170,198 +176,207 @@ pub enum StorageRequest {
         /// Last entry and membership of the snapshot.
         meta: SnapshotMeta,
     },
-    /// Reports a replica's chain and standing.
+    /// Returns a replica's chain state and integrity status.
     ChainStatus {
         /// The replica's group.
         group: GroupId,
-        /// Whether the group has other replicas; `None`: not known.
+        /// Whether the group has other replicas, or `None` if unknown.
         has_peers: Option<bool>,
     },
-    /// Asks a replica's chain.
+    /// Queries a replica's chain.
     Chain {
         /// The replica's group.
         group: GroupId,
-        /// The question.
+        /// The query to run.
         query: ChainQuery,
     },
-    /// Changes a replica's standing. Durable when answered, unless the disk is full.
+    /// Updates a replica's integrity status. The change is durable before the response is sent, unless the disk is
+    /// full.
     ChangeStanding {
         /// The replica's group.
         group: GroupId,
-        /// The tree that was judged: with another one nothing changes.
+        /// The tree that was checked. The request has no effect if the tree has since been replaced.
         tree: u64,
-        /// What changes.
+        /// The update to apply.
         change: StandingChange,
     },
-    /// `BeginInstall` for a replica in quarantine, beside a snapshot that its leader may send.
+    /// Like `BeginInstall`, but for a quarantined replica. It can run alongside a snapshot transfer from the leader.
     BeginRebuild {
         /// The replica's group.
         group: GroupId,
         /// Random id of the transfer.
         install: RandomId,
     },
-    /// The head of the chain in a copy whose last chunk has come.
+    /// Returns the chain head of a fully received snapshot.
     ReceivedHead {
         /// Id from `BeginRebuild`.
         install: RandomId,
     },
-    /// `FinishInstall` that ends a quarantine, also if the state goes back. To be sent while the group does not run.
+    /// Like `FinishInstall`, but lifts the quarantine and allows the state to move backwards. Send this only while the
+    /// group is stopped.
     FinishRebuild {
         /// The replica's group.
         group: GroupId,
         /// Id from `BeginRebuild`.
         install: RandomId,
-        /// Last entry and membership of the copy.
+        /// Last entry and membership of the snapshot.
         meta: SnapshotMeta,
-        /// Whose copy it is.
+        /// The source node.
         from: NodeId,
     },
-    /// `OpenSnapshot` of the pairs that a seal covers, and of the chain: no old versions.
+    /// Like `OpenSnapshot`, but includes only the chain and the key-value pairs that a seal covers, without old
+    /// versions.
     OpenSealed {
-        /// The group of the state machine.
+        /// The group that owns the state machine.
         group: GroupId,
     },
-    /// Hashes the next pairs of a snapshot from `OpenSealed`.
+    /// Hashes the next key-value pairs of a snapshot from `OpenSealed`.
     HashSnapshot {
-        /// Its handle.
+        /// Handle from `OpenSealed`.
         snapshot: RandomId,
     },
-    /// `BeginInstall` for a snapshot from `OpenSealed`. Its last chunk fails unless its pairs have this root (BFT-6).
+    /// Like `BeginInstall`, but for a snapshot from `OpenSealed`. The last chunk fails unless the key-value pairs hash
+    /// to `seal` (BFT-6).
     BeginSealed {
         /// The group that the snapshot is for.
         group: GroupId,
         /// Random id of the transfer.
         install: RandomId,
-        /// What `HashSnapshot` has given on nodes that are believed.
+        /// The root that `HashSnapshot` returned on trusted nodes.
         seal: Head,
     },
-    /// Reports the data groups that have a state.
+    /// Returns the state of each data group that has one.
     Partitions,
-    /// Gives an empty replica the first state of its group, from this node's replica of the group that was split. Durable when answered. To be
-    /// sent while the group does not run.
+    /// Initialises an empty child replica by cloning this node's replica of the parent. The change is durable before
+    /// the response is sent. Send this only while the child group is stopped.
     Cut {
-        /// The child.
+        /// The child group.
         group: GroupId,
         /// The group that was split.
         parent: GroupId,
     },
-    /// Steps over the keys of a partition, for some megabytes at most.
+    /// Measures the size of a partition's keys and values, scanning at most a few megabytes.
     Measure {
         /// The partition.
         group: GroupId,
-        /// The first key.
+        /// The key to start at.
         from: Bytes,
-        /// After so many bytes of keys and values it stops.
+        /// The total size of keys and values after which the scan stops.
         bytes: u64,
     },
 }
 
-/// What storaged sends to consensusd.
+/// A message from storaged to consensusd.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum FromStorage {
-    /// The first message of each run of storaged: requests without an answer must be sent again.
+    /// The first message of each run of storaged. consensusd must then resend all pending requests.
     Up {
-        /// How often storaged has attached to this ring.
+        /// Number of times storaged has attached to this ring.
         attachment: u64,
     },
-    /// The shard's durable state, in answer to [`ToStorage::Hello`].
+    /// The shard's durable state, in response to [`ToStorage::Hello`].
     Recovered {
-        /// The attachment in the Hello.
+        /// The attachment count from the `Hello`.
         attachment: u64,
-        /// The number in the Hello.
+        /// The sequence number from the `Hello`.
         number: u64,
-        /// Generation of the log lane's ring.
+        /// Generation of the log channel's ring.
         generation: RandomId,
         /// The shard's replicas.
         replicas: Vec<ReplicaState>,
-        /// The replicas that were dropped, which never come back.
+        /// The replicas that were permanently dropped.
         dropped: Vec<ReplicaId>,
         /// All node records (shard 0 only).
         records: Vec<NodeRecord>,
     },
-    /// The answer to a [`ToStorage::Request`].
+    /// The response to a [`ToStorage::Request`].
     Answer {
-        /// Number of the request.
+        /// The request id.
         request: u64,
-        /// Its result.
+        /// The result of the request.
         body: StorageAnswer,
     },
-    /// [`StorageRequest::ChainStatus`] would tell something new of these groups: a chain has begun, a seal is computed, or a quarantine has begun or ended.
+    /// The result of [`StorageRequest::ChainStatus`] has changed for these groups: a chain started, a seal was
+    /// computed, or a quarantine started or ended.
     ChainNews(Vec<GroupId>),
-    /// [`StorageRequest::Partitions`] would tell something new: a split has begun or ended, or a sweep has ended.
+    /// The result of [`StorageRequest::Partitions`] has changed: a split started or finished, or a sweep finished.
     PartitionNews,
 }
 
-/// The durable state of a replica, and what its state machine has applied.
+/// A replica's durable state and apply progress.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ReplicaState {
     /// The replica's group.
     pub group: GroupId,
     /// Id of the replica.
     pub replica: ReplicaId,
-    /// The keys that it holds.
+    /// The replica's key range.
     pub range: KeyRange,
-    /// Its vote, with the operation that wrote it; `None`: it never voted.
+    /// The vote and the operation that wrote it, or `None` if the replica has never voted.
     pub vote: Option<(Vote, OperationId)>,
     /// Last entry purged.
     pub purged: Option<LogPosition>,
     /// Last entry of the log; equals `purged` when the log is empty.
     pub last: Option<LogPosition>,
-    /// The last commit position that was saved; more may be committed.
+    /// The last saved commit position. Later entries may also be committed.
     pub committed: Option<LogPosition>,
-    /// What the state machine has applied, in memory too.
+    /// The applied state, including changes that are only in memory.
     pub applied: SnapshotMeta,
     /// The part of `applied` that is persisted in tree files.
     pub persisted: SnapshotMeta,
 }
 
-/// Results of a [`StorageRequest`].
+/// The result of a [`StorageRequest`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum StorageAnswer {
-    /// Of `Apply`.
+    /// The response to `Apply`.
     Applied {
         /// The last entry applied.
         applied: LogPosition,
-        /// Index and encoded [`super::lasting::command::Outcome`] of the normal entries from `results_from` on, ascending.
+        /// The index and encoded [`super::stable::command::Outcome`] of each normal entry from `results_from` on, in
+        /// ascending order.
         outcomes: Vec<(u64, Bytes)>,
     },
-    /// Of `ReadLog`.
+    /// The response to `ReadLog`.
     Log {
-        /// Entries, contiguous from the first asked; fewer when the log ends or `max_bytes` is reached.
+        /// Contiguous entries from the first requested index. There are fewer than requested if the log ends or
+        /// `max_bytes` is reached.
         entries: Vec<LogEntry>,
     },
-    /// Of `Read`.
+    /// The response to `Read`.
     Read(Result<ReadResponse, ReadError>),
-    /// Of `BuildSnapshot`, `FinishInstall`, `FinishRebuild` and `Cut`.
+    /// The response to `BuildSnapshot`, `FinishInstall`, `FinishRebuild` and `CloneFromParent`.
     Snapshot(SnapshotMeta),
-    /// Of `CurrentSnapshot`.
+    /// The response to `CurrentSnapshot`.
     MaybeSnapshot(Option<SnapshotMeta>),
-    /// Of `OpenSnapshot`.
+    /// The response to `OpenSnapshot`.
     Opened {
         /// Handle for `ReadSnapshot`.
         snapshot: RandomId,
         /// Last entry and membership of the snapshot.
         meta: SnapshotMeta,
     },
-    /// Of `ReadSnapshot`.
+    /// The response to `ReadSnapshot`.
     Chunk(SnapshotChunk),
-    /// Of `CloseSnapshot`, `BeginInstall`, `InstallChunk`, `ChangeStanding`, `BeginRebuild`.
+    /// The response to `CloseSnapshot`, `BeginInstall`, `InstallChunk`, `ChangeIntegrity` and `BeginRebuild`.
     Done,
     /// The request failed; nothing changed.
     Failed {
-        /// The error, for the log.
+        /// The error message, for logging.
         message: String,
     },
-    /// Of `ChainStatus`.
+    /// The response to `ChainStatus`.
     ChainStatus(Box<ChainStatus>),
-    /// Of `Chain`.
+    /// The response to `Chain`.
     Chain(Result<ChainAnswer, ChainError>),
-    /// Of `ReceivedHead`.
+    /// The response to `ReceivedHead`.
     Head(Head),
-    /// Of `HashSnapshot`: the root, and the bytes that it covers. `None`: there are more pairs.
+    /// The response to `HashSnapshot`: the root and the number of bytes it covers, or `None` if more data remains to be
+    /// hashed.
     Hashed(Option<(Head, u64)>),
-    /// Of `Partitions`.
+    /// The response to `Partitions`.
     Partitions(Vec<super::partition::PartitionState>),
-    /// Of `Measure`: the bytes that it has stepped over, and the shortest key that lies behind them and not behind the next one. `None`: no key is left.
+    /// The response to `Measure`: the number of bytes scanned, and the shortest key that sorts after the scanned keys
+    /// but not after the next key. This is `None` if no key remains.
     Measured(Option<(u64, Bytes)>),
 }

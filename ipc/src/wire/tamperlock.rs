@@ -1,6 +1,8 @@
-//! TamperLock between the daemons of a node: gatewayd asks consensusd, which asks storaged and the other nodes.
+//! TamperLock messages between the daemons of a node. gatewayd calls consensusd, which queries storaged and other
+//! nodes.
 //!
-//! Since level 4 [`ChainCall`], [`ChainReply`], [`ChainError`] and [`ChainView`] also go between the nodes: they are [`lasting`](super::lasting).
+//! Since level 4, [`ChainCall`], [`ChainReply`], [`ChainError`] and [`ChainView`] are also sent between nodes, so they
+//! follow the rules of [`stable`](super::stable).
 
 use super::lasting::tamperlock::{Hash, Head, Order, QuarantineCause, SealMark, SignedHead, Standing};
 pub use super::lasting::tamperlock::{Healing, Mismatch};
@@ -8,114 +10,114 @@ use super::{GroupId, NodeId, Revision};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-/// What a replica's chain is asked. storaged answers at once, from what is applied.
+/// A query on a replica's chain. storaged responds immediately from the applied state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ChainQuery {
-    /// [`ChainAnswer::Head`] of all leaves, once this log index is applied.
+    /// Returns the [`ChainQueryResponse::Head`] of the entire chain, once `min_index` is applied.
     Newest {
         /// An index in the group's log.
         min_index: u64,
     },
-    /// [`ChainAnswer::Head`] of the first leaves.
+    /// Returns the [`ChainQueryResponse::Head`] of a prefix of the chain.
     Head {
-        /// How many.
+        /// Number of leaves in the prefix.
         size: u64,
     },
-    /// [`ChainAnswer::Found`]: the leaf of a write.
+    /// Returns the leaf index of a write as [`ChainQueryResponse::Found`].
     Find {
         /// The write's revision.
         revision: Revision,
     },
-    /// [`ChainAnswer::Inclusion`].
+    /// Returns a [`ChainQueryResponse::Inclusion`] proof.
     Inclusion {
-        /// The number of the leaf, from 0.
+        /// The zero-based leaf index.
         leaf: u64,
         /// The size of the tree.
         size: u64,
     },
-    /// [`ChainAnswer::Consistency`].
+    /// Returns a [`ChainQueryResponse::Consistency`] proof.
     Consistency {
         /// The size of the older tree.
         from: u64,
-        /// The size of the newer one.
+        /// The size of the newer tree.
         to: u64,
     },
-    /// [`ChainAnswer::Tile`]: the first hashes of a tile, as in C2SP's tlog-tiles.
+    /// Returns the first hashes of a tile, as defined by C2SP tlog-tiles, in a [`ChainQueryResponse::Tile`].
     Hashes {
-        /// 0: hashes of leaves.
+        /// The tile level. Level 0 holds the leaf hashes.
         level: u32,
-        /// The number of the tile in its level.
+        /// The tile index within its level.
         tile: u64,
-        /// How many, 1 to 256.
+        /// Number of hashes, from 1 to 256.
         width: u64,
     },
-    /// [`ChainAnswer::Tile`]: the first leaves of a tile, of 50 bytes each.
+    /// Returns the first leaves of a tile, 50 bytes each, in a [`ChainQueryResponse::Tile`].
     Leaves {
-        /// The number of the tile.
+        /// The tile index.
         tile: u64,
-        /// How many, 1 to 256.
+        /// Number of leaves, from 1 to 256.
         width: u64,
     },
 }
 
-/// The proof that a leaf is in a tree.
+/// A proof that a leaf is included in a Merkle tree.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Inclusion {
-    /// The number of the leaf.
+    /// The zero-based leaf index.
     pub leaf: u64,
-    /// Its data.
+    /// The leaf's data.
     pub data: Bytes,
-    /// The tree.
+    /// The head of the tree.
     pub head: Head,
-    /// The hashes of RFC 6962, from the leaf upwards.
+    /// The RFC 6962 audit path, from the leaf upwards.
     pub path: Vec<Hash>,
 }
 
-/// The answer to a [`ChainQuery`].
+/// The response to a [`ChainQuery`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ChainAnswer {
-    /// A root.
+    /// A tree head.
     Head(Head),
-    /// The number of a leaf.
+    /// A leaf index.
     Found(u64),
-    /// A proof of inclusion.
+    /// An inclusion proof.
     Inclusion(Inclusion),
-    /// The proof that one tree begins with another one.
+    /// A proof that one tree is a prefix of another.
     Consistency {
         /// The older tree.
         from: Head,
-        /// The newer one.
+        /// The newer tree.
         to: Head,
-        /// The hashes of RFC 6962.
+        /// The RFC 6962 consistency proof.
         path: Vec<Hash>,
     },
-    /// Hashes or leaves, one after the other.
+    /// Concatenated hashes or leaves.
     Tile(Bytes),
 }
 
-/// Why a chain gives no answer.
+/// An error from a chain query or call.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum ChainError {
-    /// The group's level is too low.
-    #[error("the cluster keeps no chain yet")]
+    /// The group's format level is too low for a chain.
+    #[error("the cluster has no chain yet")]
     Off,
     /// This node's replica is in quarantine.
-    #[error("this node's copy is in quarantine: {0}")]
+    #[error("this node's replica is in quarantine: {0}")]
     Quarantined(String),
-    /// More is asked for than is applied here.
-    #[error("the chain has {size} leaves on this node, and more are asked for")]
+    /// The request refers to entries that this node has not applied yet.
+    #[error("the request is beyond the end of the chain, which has {size} leaves on this node")]
     NotReached {
-        /// Its size.
+        /// The size of the chain on this node.
         size: u64,
     },
-    /// Leaves that are needed are beyond `storage.proofs_bytes`.
-    #[error("this node keeps no leaves before leaf {oldest}")]
+    /// The required leaves were pruned to stay within `storage.proofs_bytes`.
+    #[error("this node has pruned all leaves before leaf {oldest}")]
     Pruned {
-        /// The first leaf that is kept.
+        /// The oldest retained leaf.
         oldest: u64,
     },
     /// The revision is older than the chain.
-    #[error("the chain begins later, with revision {since}")]
+    #[error("the revision predates the chain, which starts at revision {since}")]
     BeforeChain {
         /// The revision of the first leaf.
         since: Revision,
@@ -123,59 +125,60 @@ pub enum ChainError {
     /// No write has this revision.
     #[error("no write has this revision")]
     NoSuchWrite,
-    /// The question or order makes no sense, for this reason.
+    /// The query or order is invalid for the given reason.
     #[error("{0}")]
     Invalid(String),
-    /// No majority has signed; the text says who has not, and why.
+    /// No majority has signed. The message lists the nodes that did not sign, with the reasons.
     #[error("{0}")]
     NoQuorum(String),
-    /// The replica does not run, storaged has failed, or a node is not reached. It may work in a moment.
+    /// The replica is not running, storaged has failed, or a node is unreachable. A retry may succeed.
     #[error("{0}")]
     NotReady(String),
-    /// Too many calls are open.
-    #[error("too many requests for proofs wait")]
+    /// Too many calls are pending.
+    #[error("too many proof requests are pending")]
     Overloaded,
 }
 
-/// A call of gatewayd. What is not applied on this node yet is awaited for half a second.
+/// A TamperLock request from gatewayd. It waits up to half a second for entries that this node has not applied yet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ChainCall {
-    /// [`ChainReply::Answer`], by this node alone.
+    /// Runs a query on this node only. The response is [`ChainReply::Query`].
     Query(ChainQuery),
-    /// [`ChainReply::Checkpoint`] that covers a log index. Each voter that answers soon has signed it, and a majority at least.
+    /// Requests a [`ChainReply::Checkpoint`] that covers a log index. It is signed by every voter that responds
+    /// promptly, and by at least a majority.
     Checkpoint {
-        /// A read index, for a checkpoint with all acknowledged writes.
+        /// The index to cover. Pass a read index to include all acknowledged writes.
         min_index: u64,
     },
-    /// [`ChainReply::Receipt`] of a write.
+    /// Requests the [`ChainReply::Receipt`] for a write.
     Receipt {
         /// The write's revision.
         revision: Revision,
     },
-    /// [`ChainReply::Done`]: passes an order on to a node's replica.
+    /// Forwards an operator's order to a replica. The response is [`ChainReply::Done`].
     Order {
-        /// This node or another one.
+        /// The replica's node, which may be this node.
         node: NodeId,
-        /// What it is to do.
+        /// The order to execute.
         order: Order,
     },
 }
 
-/// A voter's part in a checkpoint.
+/// A voter's key and signature in a checkpoint.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Signer {
     /// The voter.
     pub node: NodeId,
-    /// Its Ed25519 key; empty: not known.
+    /// The node's Ed25519 public key, or empty if unknown.
     pub public_key: Bytes,
-    /// `None`: it has not signed.
+    /// The signature, or `None` if the voter has not signed.
     pub signature: Option<Bytes>,
 }
 
 /// A head that a majority of the voters has signed.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Cosigned {
-    /// What is signed.
+    /// The signed head.
     pub head: Head,
     /// All voters.
     pub signers: Vec<Signer>,
@@ -184,24 +187,24 @@ pub struct Cosigned {
 /// The reply to a [`ChainCall`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ChainReply {
-    /// What storaged has answered.
+    /// storaged's response to a query.
     Answer(ChainAnswer),
     /// A checkpoint.
     Checkpoint(Cosigned),
-    /// The leaf of a write in the tree of a checkpoint.
+    /// A write's inclusion proof and the checkpoint that it refers to.
     Receipt(Inclusion, Cosigned),
-    /// The order is taken.
+    /// The order was accepted.
     Done,
 }
 
-/// What a replica's state says of its chain.
+/// The chain metadata in a replica's state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ChainState {
     /// The log index of leaf 0.
     pub first_index: u64,
     /// The revision of leaf 0.
     pub since: Revision,
-    /// The head of all that is applied.
+    /// The head that covers all applied entries.
     pub head: Head,
     /// The first leaf that is not pruned.
     pub oldest_leaf: u64,
@@ -209,70 +212,70 @@ pub struct ChainState {
     pub seal: Option<SealMark>,
 }
 
-/// A replica, as storaged reports it.
+/// A replica's chain state and integrity status, as reported by storaged.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ChainStatus {
-    /// The number of its tree, which changes with each snapshot that is installed.
+    /// The id of the replica's LSM tree, which changes whenever a snapshot is installed.
     pub tree: u64,
-    /// `None`: there is no chain yet, or the tree cannot be opened.
+    /// The chain state, or `None` if there is no chain yet or the tree cannot be opened.
     pub chain: Option<ChainState>,
-    /// Whether it computes a seal.
+    /// Whether the replica is computing a seal.
     pub is_sealing: bool,
-    /// How far it is to be trusted.
+    /// The replica's integrity status.
     pub standing: Standing,
 }
 
-/// What consensusd changes of a replica's [`Standing`].
+/// An update that consensusd makes to a replica's [`IntegrityStatus`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum StandingChange {
-    /// It goes into quarantine, unless it is there.
+    /// Quarantines the replica, unless it is already in quarantine.
     Quarantine(QuarantineCause),
-    /// A seal has confirmed its state.
+    /// Records that a seal has confirmed the replica's state.
     Confirm,
-    /// An operator says so.
+    /// Executes an operator's order.
     Order(Order),
 }
 
-/// How a replica's chain compares with the others, as this node sees it.
+/// The result of this node's comparison of a replica's chain with the others.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Agreement {
-    /// Equal, as far as both have come.
+    /// The chains match up to the length of the shorter one.
     Equal,
-    /// Equal, but it lacks entries that are some seconds old.
+    /// The chains match, but the replica is missing entries that are several seconds old.
     Behind,
-    /// It differs from the majority, or there is none.
+    /// The replica differs from the majority, or there is no majority.
     Differs,
-    /// It is in quarantine.
+    /// The replica is in quarantine.
     Quarantined,
-    /// It has sent no head lately, or none that could be compared.
+    /// The replica has not recently sent a head that could be compared.
     Unknown,
 }
 
 /// A replica in a [`ChainView`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ReplicaChain {
-    /// Its node.
+    /// The replica's node.
     pub node: NodeId,
-    /// Whether it votes in the group. Only voters count for a majority.
+    /// Whether the replica is a voter. Only voters count towards a majority.
     pub is_voter: bool,
-    /// The node's Ed25519 key; empty: not known.
+    /// The node's Ed25519 public key, or empty if unknown.
     pub public_key: Bytes,
-    /// How it compares.
+    /// The result of the comparison with the other replicas.
     pub agreement: Agreement,
-    /// Its last head.
+    /// The replica's latest head.
     pub head: Option<SignedHead>,
-    /// Its root of the last seal that it has computed.
+    /// The root of the last seal that the replica computed.
     pub seal: Option<SignedHead>,
-    /// Whether it computes a seal.
+    /// Whether the replica is computing a seal.
     pub is_sealing: bool,
-    /// As it has last told; the default if it never has.
+    /// The last reported integrity status, or the default if none was reported.
     pub standing: Standing,
-    /// Set while it is in quarantine.
+    /// The repair progress, while the replica is in quarantine.
     pub healing: Option<Healing>,
 }
 
 impl ReplicaChain {
-    /// One of which nothing is known.
+    /// Creates the entry for a replica that has not reported anything.
     pub fn unheard(node: NodeId, is_voter: bool) -> ReplicaChain {
         ReplicaChain {
             node,
@@ -293,16 +296,16 @@ impl ReplicaChain {
 pub struct ChainView {
     /// The group.
     pub group: GroupId,
-    /// This node's chain; `None`: its tree cannot be opened.
+    /// This node's chain state, or `None` if its tree cannot be opened.
     pub chain: Option<ChainState>,
-    /// All replicas, this node's too, in the order of their nodes.
+    /// All replicas, including the local one, ordered by node.
     pub replicas: Vec<ReplicaChain>,
-    /// `None`: those that serve agree.
+    /// The divergence between serving replicas, or `None` if they agree.
     pub mismatch: Option<Mismatch>,
 }
 
 impl ChainView {
-    /// Whether nothing is known of any replica.
+    /// Returns whether nothing is known about any replica.
     pub fn is_unheard(&self) -> bool {
         let mut replicas = self.replicas.iter();
         self.chain.is_none() && replicas.all(|it| *it == ReplicaChain::unheard(it.node, it.is_voter))

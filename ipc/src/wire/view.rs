@@ -1,4 +1,4 @@
-//! What consensusd reports of the cluster to gatewayd, which needs it for routing, status and connections to peers.
+//! The cluster view that consensusd reports to gatewayd for routing, status and peer connections.
 
 use super::bft::BftView;
 use super::lasting::hello::{NodeIdentity, Reason};
@@ -7,63 +7,64 @@ use super::partition::{PartitionSettings, PartitionView};
 use super::{GroupId, LogPosition, NodeId, ReplicaId};
 use serde::{Deserialize, Serialize};
 
-/// The cluster as this node sees it. consensusd sends all of it at each change, and at least every 200 ms.
+/// This node's view of the cluster. consensusd sends the full view on every change, and at least every 200 ms.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ClusterView {
     /// Name, ids and addresses of this node.
     pub me: NodeIdentity,
-    /// Whether the node's replicas are restored and serve.
+    /// Whether the node's replicas have been recovered and are serving.
     pub ready: bool,
-    /// What bootstrap waits for; `None`: the cluster is formed.
+    /// The bootstrap status, or `None` once the cluster is formed.
     pub forming: Option<Forming>,
-    /// Why this node refuses to take part, until an operator acts; `None`: it does not.
+    /// The reason why this node will not participate until an operator intervenes, if any.
     pub refused: Option<Reason>,
-    /// Members, in order of their id.
+    /// The members, ordered by id.
     pub members: Vec<MemberView>,
-    /// Whether this node was added, and does not have all of the data yet.
+    /// Whether this node was added to the cluster and has not received all data yet.
     pub lacks_data: bool,
-    /// Why a replica of this node is in quarantine; `None`: none is. The node is not ready then.
+    /// The reason why a replica on this node is in quarantine, if one is. The node is not ready while this is set.
     pub quarantine: Option<String>,
-    /// Replication groups that this node knows: the meta group, then the others in the order of their keys.
+    /// The replication groups known to this node: the meta group, followed by the data groups in key order.
     pub groups: Vec<GroupView>,
-    /// What the cluster does with its partitions.
+    /// The cluster-wide partition settings.
     pub partition_settings: PartitionSettings,
-    /// Members whose files want other settings for partitions than those.
+    /// The members whose configuration differs from `partition_settings`.
     pub other_settings: Vec<(NodeId, PartitionSettings)>,
-    /// Nodes that have asked for this cluster lately and are no members: name and `ip:port` for peers.
+    /// The name and peer address (`ip:port`) of each non-member that recently tried to join this cluster.
     pub waiting: Vec<(String, String)>,
-    /// Members that run at an address where the others do not look for them: name and that address.
+    /// The name and actual address of each member that is not at the address that the other members dial.
     pub moved: Vec<(String, String)>,
-    /// Whether all members know a higher level than the logs have, so that an upgrade can be finished.
+    /// Whether all members support a higher format level than the current one, so that an upgrade can be finalised.
     pub can_finalize: bool,
-    /// The level that all members have saved, so that the logs may have it; 0 while this node does not know it.
+    /// The format level that all members have saved and that the logs may therefore use, or 0 if unknown.
     pub level: u32,
-    /// The text of the licence that was installed; empty: none was.
+    /// The text of the installed licence, or empty if there is none.
     pub licence: String,
-    /// Users and rights, as a gateway has encoded them; empty: there are none. `None`: they are not read yet.
+    /// The users and permissions, as encoded by a gateway. This is empty if there are none, and `None` until they have
+    /// been loaded.
     pub access: Option<bytes::Bytes>,
-    /// The validators; `None`: the cluster is in Raft mode, or has no genesis yet.
+    /// The BFT status, or `None` if the cluster is in Raft mode or has no genesis yet.
     pub bft: Option<BftView>,
 }
 
 impl ClusterView {
-    /// The member with this id.
+    /// Returns the member with the given id.
     pub fn member(&self, id: NodeId) -> Option<&MemberView> {
         self.members.iter().find(|member| member.id == id)
     }
 
-    /// The member with this name.
+    /// Returns the member with the given name.
     pub fn member_named(&self, name: &str) -> Option<&MemberView> {
         self.members.iter().find(|member| member.name == name)
     }
 
-    /// The data groups, in the order of their keys.
+    /// Returns the data groups in key order.
     pub fn partitions(&self) -> &[GroupView] {
         let has_meta = self.groups.first().is_some_and(|group| group.id.is_meta());
         &self.groups[usize::from(has_meta)..]
     }
 
-    /// The data groups that have keys of `[start, end)`; at least that of `start`.
+    /// Returns the data groups that overlap `[start, end)`, always including the one that contains `start`.
     pub fn partitions_of(&self, start: &[u8], end: &[u8]) -> &[GroupView] {
         let all = self.partitions();
         let first = all.partition_point(|group| group.range.start[..] <= *start).saturating_sub(1);
@@ -71,61 +72,61 @@ impl ClusterView {
         &all[first..beyond.max(first + 1).min(all.len())]
     }
 
-    /// The data group of a key.
+    /// Returns the data group that contains `key`.
     pub fn partition_of(&self, key: &[u8]) -> Option<&GroupView> {
         let all = self.partitions();
         all[..all.partition_point(|group| group.range.start[..] <= *key)].last()
     }
 
-    /// The group with this id.
+    /// Returns the group with the given id.
     pub fn group(&self, id: GroupId) -> Option<&GroupView> {
         self.groups.iter().find(|group| group.id == id)
     }
 }
 
-/// The state of bootstrap.
+/// The progress of cluster bootstrap.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Forming {
-    /// What bootstrap waits for, for people.
+    /// A human-readable description of what bootstrap is waiting for.
     pub message: String,
-    /// Addresses or names of nodes that have not answered.
+    /// Addresses or names of the nodes that have not responded.
     pub awaited: Vec<String>,
 }
 
 /// A member of the cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MemberView {
-    /// Number; 0 is the meta group.
+    /// The member's internal id.
     pub id: NodeId,
-    /// Its `cluster.node_id`, or host name.
+    /// The member's `cluster.node_id`, or its host name.
     pub name: String,
     /// `ip:port` that peers dial.
     pub addr: String,
     /// `ip:port` of the REST API.
     pub rest_addr: String,
-    /// Version of its executable, as last reported; empty when unknown.
+    /// The last reported version of the member's executable, or empty if unknown.
     pub version: String,
-    /// The highest format level that its executable knows, as last reported; `None` when unknown.
+    /// The highest format level that the member supports, as last reported, or `None` if unknown.
     pub known_level: Option<u32>,
-    /// Whether it votes in the meta group, or is a validator.
+    /// Whether the member is a voter in the meta group, or a validator.
     pub voter: bool,
-    /// Whether it gets its first copy of the data.
+    /// Whether the member is receiving its initial copy of the data.
     pub joining: bool,
-    /// Whether it leaves the cluster.
+    /// Whether the member is being removed.
     pub leaving: bool,
-    /// Whether an operator has drained it.
+    /// Whether an operator has drained the member.
     pub draining: bool,
-    /// Whether it is reachable: a heartbeat or an answer came within the liveness limit.
+    /// Whether a heartbeat or response arrived from the member within the liveness timeout.
     pub online: bool,
-    /// Whether its disk has not completed a write for longer than its `storage.stall_limit_ms`.
+    /// Whether a disk write on the member has been pending for longer than its `storage.stall_limit_ms`.
     pub disk_stalled: bool,
-    /// Whether its wall clock is ahead of a majority's by more than `cluster.max_clock_offset_ms`.
+    /// Whether the member's wall clock is ahead of a majority's by more than `cluster.max_clock_offset_ms`.
     pub clock_ahead: bool,
-    /// Round trip in milliseconds when it is too long for the interval of heartbeats; `None`: it is not.
+    /// The round-trip time in milliseconds, if it is too long for the heartbeat interval.
     pub slow_round_trip_ms: Option<u64>,
-    /// Milliseconds since the last message from it; `None`: never. 0 for this node.
+    /// Milliseconds since the member's last message, or `None` if there was none. This is 0 for the local node.
     pub last_contact_ms: Option<u64>,
-    /// Age of the oldest entry, over all groups, that it has not matched; `None` when the leader is not known.
+    /// Age of the oldest entry in any group that the member has not replicated, or `None` if the leader is unknown.
     pub lag_ms: Option<u64>,
 }
 
@@ -134,19 +135,19 @@ pub struct MemberView {
 pub struct GroupView {
     /// The group.
     pub id: GroupId,
-    /// The keys that it holds.
+    /// The group's key range.
     pub range: KeyRange,
-    /// Its replicas: id, node, whether it votes.
+    /// The id, node and voter flag of each replica.
     pub replicas: Vec<(ReplicaId, NodeId, bool)>,
-    /// The leader's node; `None`: not known, or in doubt.
+    /// The leader's node, or `None` if it is unknown or in doubt.
     pub leader: Option<NodeId>,
-    /// Whether the leader, when it is this node, reached a quorum within the lease.
+    /// Whether this node, if it is the leader, reached a quorum within the leader lease.
     pub quorum_ok: bool,
     /// The latest term that this node has seen.
     pub term: u64,
-    /// This node's replica; `None`: it has none.
+    /// This node's replica, if it has one.
     pub local: Option<LocalReplica>,
-    /// `None`: the group has no row, and each member has a replica.
+    /// The partition details, or `None` if the group has no metadata record, in which case every member has a replica.
     pub partition: Option<PartitionView>,
 }
 
@@ -157,7 +158,7 @@ pub struct LocalReplica {
     pub replica: ReplicaId,
     /// `leader`, `follower`, `candidate` or `learner`.
     pub role: String,
-    /// Last entry that is durable here.
+    /// Last entry that is durable on this node.
     pub durable: Option<LogPosition>,
     /// Last entry that this node knows to be committed.
     pub committed: Option<LogPosition>,
@@ -166,7 +167,7 @@ pub struct LocalReplica {
 }
 
 impl GroupView {
-    /// Whether this node has a replica that can be read.
+    /// Returns whether this node has a readable replica.
     pub fn is_here(&self) -> bool {
         self.partition.as_ref().is_none_or(|partition| partition.is_here)
     }

@@ -1,8 +1,8 @@
-//! Clocks, randomness and failpoints of a daemon, which a simulation can replace.
+//! Clocks, randomness and failpoints, which a simulation can replace.
 //!
-//! Without the feature `simulation` they are the machine's, and nothing else is compiled. With it a thread may turn a
-//! failpoint on, and may enter a [`World`] of its own, in which time is virtual and randomness follows from a seed. No
-//! server that is shipped is built with it.
+//! Without the `simulation` feature, only the system implementations are compiled. With it, a thread can enable a
+//! failpoint and enter its own [`World`], which has virtual time and seeded randomness. Released servers are never
+//! built with the feature.
 
 #[cfg(feature = "simulation")]
 mod simulated;
@@ -14,148 +14,151 @@ pub use simulated::{
 #[cfg(not(feature = "simulation"))]
 pub use machine::{draw, failpoint, is_simulated, now, up_us, wall_ms};
 
-/// Whether this build can be simulated: never in a server that is shipped.
+/// Whether this build supports simulation. This is always `false` in a released server.
 pub const SIMULATED: bool = cfg!(feature = "simulation");
 
-/// A safety rule that the code leaves out while its failpoint is on, to show that the simulation notices.
+/// An injected bug. Each failpoint disables one safety rule, to show that tests detect the violation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub enum Failpoint {
-    /// A restarted leader goes on without an election although the tail of its log may be lost (RAFT-3).
+    /// A restarted leader resumes without an election even though the tail of its log may be lost (RAFT-3).
     RestoreAlways,
-    /// Linearizable reads are lease reads: no majority is asked (RAFT-4).
+    /// Linearizable reads rely on the leader lease instead of contacting a majority (RAFT-4).
     LeaseReads,
-    /// A leader that was restored without an election takes the raft library's read index (LIN-1).
+    /// A leader that was restored without an election uses the Raft library's read index (LIN-1).
     RestoredReads,
-    /// A vote is answered before it is durable (RAFT-1).
+    /// A vote response is sent before the vote is durable (RAFT-1).
     VoteNotAwaited,
-    /// An append is answered before it is durable (RAFT-2).
+    /// An append is acknowledged before it is durable (RAFT-2).
     AppendNotAwaited,
-    /// The end of a log is not cut off on the disk (RAFT-2).
+    /// A log truncation is not applied on disk (RAFT-2).
     TruncationIgnored,
-    /// The ring's head passes what is not durable (LOG-1).
+    /// The ring's head advances past operations that are not durable (LOG-1).
     HeadBeforeDurable,
-    /// An operation that recovery has found is carried out again when it is delivered again (LOG-6).
+    /// A redelivered operation is executed again even though recovery found it in the log (LOG-6).
     RedeliveryTaken,
-    /// Entries are applied that are not committed (LIN-2).
+    /// Uncommitted entries are applied (LIN-2).
     ApplyBeyondCommit,
-    /// A command that was applied is applied again when it is sent again (ONCE-1).
+    /// A retried command is applied a second time (ONCE-1).
     RepeatsApplied,
-    /// A write that was routed by another epoch of the range is applied.
+    /// A write that was routed with the wrong range epoch is applied.
     EpochIgnored,
     /// A read does not wait until its index is applied (LIN-1).
     ReadsUnapplied,
     /// The outcome of a command depends on the node's clock (DET-1).
     ClockInApply,
-    /// A snapshot leaves out sessions and their outcomes (ONCE-1, DET-1).
+    /// A snapshot omits sessions and their outcomes (ONCE-1, DET-1).
     SnapshotWithoutSessions,
     /// Sessions and idempotency keys expire by the leader's wall clock (ONCE-1).
     ExpiryByWallClock,
-    /// Entries that storaged had applied in memory when it died, while a replica starts, are not applied again (LIVE-4).
+    /// If storaged crashes while a replica is starting, entries that it had applied only in memory are not reapplied
+    /// (LIVE-4).
     StartedUnapplied,
-    /// They are applied again only as far as raft's metrics show, which show nothing yet (LIVE-4).
+    /// If storaged crashes while a replica is starting, entries are reapplied only up to the position in the Raft
+    /// metrics, which are still empty (LIVE-4).
     StartedShown,
-    /// Answers to appends that were sent before the read confirm the leader (RAFT-4).
+    /// Responses to appends that predate a read count as confirmation of leadership (RAFT-4).
     OldAnswersConfirm,
-    /// A leader that no majority answers renews its lease (LIVE-5).
+    /// A leader renews its lease without responses from a majority (LIVE-5).
     LeadsUnheard,
-    /// A stream of appends ends when an answer is late, and its entries are sent again (LIVE-6).
+    /// An append stream is closed, and its entries are resent, whenever a response is late (LIVE-6).
     ImpatientAppends,
     /// A command is proposed after its deadline (ONCE-2).
     LateProposed,
-    /// Only the node that proposed the cluster begins the logs of its groups (FORM-3).
+    /// Only the node that proposed the cluster initialises the logs of its groups (FORM-3).
     FounderBegins,
-    /// A copy of a member's directory counts as that member (MEM-1).
+    /// A node started from a copy of a member's data directory is accepted as that member (MEM-1).
     CopyCounts,
-    /// Frames of a node that is in no row do not count (MEM-2).
+    /// Frames from a node that has no metadata record are ignored (MEM-2).
     StrangersRefused,
-    /// A change of voters that another leader has begun is not ended (MEM-4).
+    /// A voter change that another leader started is never completed (MEM-4).
     JointStays,
-    /// A node that was added begins its logs by itself (MEM-7).
+    /// An added node initialises its own logs (MEM-7).
     JoinerBegins,
-    /// A node that has not reported which level it knows counts as one that knows the newest (MEM-6).
+    /// A node that has not reported its format level is assumed to support the newest one (MEM-6).
     LevelAssumed,
-    /// What is kept of a key in memory stays when a batch changes it (SM-11).
+    /// A key's cache entry is not invalidated when a batch changes the key (SM-11).
     RecentOutdated,
-    /// A range whose keys were deleted counts as empty after a write (SM-12).
+    /// A range whose keys were deleted is still treated as empty after a write to it (SM-12).
     GapsKept,
-    /// A file of large values goes before the tree that no longer refers to it is on disk (SM-13).
+    /// A value file is deleted before the tree that no longer references it is durable (SM-13).
     ValuesEarly,
-    /// Merges drop superseded versions that can still be read (SM-6).
+    /// Compactions drop superseded versions that are still readable (SM-6).
     HistoryEarly,
-    /// A replica in quarantine goes on applying and serving (TL-4).
+    /// A quarantined replica continues to apply entries and serve reads (TL-4).
     QuarantineServes,
-    /// A replica that got its state from another one counts as a witness before a seal has confirmed it (TL-3).
+    /// A replica whose state came from another replica counts as a witness before a seal has confirmed it (TL-3).
     CopiesOutvote,
-    /// A validator starts without its journal, and signs a height anew (BFT-1).
+    /// A validator starts without its journal and signs the same height again (BFT-1).
     JournalForgotten,
-    /// A vote leaves before the journal has it on disk (BFT-2).
+    /// A vote is sent before it is durable in the journal (BFT-2).
     SentBeforeDurable,
-    /// A validator that starts does not ask which of its votes the others hold (BFT-3).
+    /// A starting validator does not query the others for its earlier votes (BFT-3).
     NotAsked,
-    /// A snapshot is installed without a look at its root (BFT-6).
+    /// A snapshot is installed without verifying its root (BFT-6).
     SnapshotBelieved,
-    /// A block that was fetched counts without a quorum of signatures (BFT-7).
+    /// A fetched block is accepted without a quorum of signatures (BFT-7).
     CertificateBelieved,
     /// A block's time is not compared with the validator's clock (BFT-8).
     TimeBelieved,
-    /// A block's monotonic time is not compared with the time that has really passed (BFT-22).
+    /// A block's monotonic time is not compared with the actual elapsed time (BFT-22).
     ElapsedUnchecked,
-    /// Commands that cannot be decoded get votes (BFT-9).
+    /// Validators vote for commands that cannot be decoded (BFT-9).
     CommandsUnread,
-    /// A node may use the sessions of others (BFT-10).
+    /// A node may use the sessions of other nodes (BFT-10).
     SessionsShared,
-    /// The fingerprint of an idempotency key is taken as a node claims it (BFT-11).
+    /// The fingerprint that a node claims for an idempotency key is not verified (BFT-11).
     FingerprintBelieved,
-    /// A bundle may be in any number of blocks, however old it is (BFT-12).
+    /// A bundle may be included in any number of blocks, regardless of its age (BFT-12).
     BundlesRepeated,
     /// The signature of a bundle is not verified (BFT-13).
     BundlesUnsigned,
-    /// All that a validator sends ahead of its time is kept (BFT-14).
+    /// Messages that a validator sends early are buffered without limit (BFT-14).
     FloodKept,
-    /// A read waits for no quorum of answers (BFT-15).
+    /// A read does not wait for a quorum of responses (BFT-15).
     ReadsAskFew,
-    /// A partition reads keys that a split has given to another one (PART-1).
+    /// A partition reads keys that a split has moved to another partition (PART-1).
     ForeignKeysRead,
-    /// A partition writes keys that a split has given to another one (PART-1).
+    /// A partition writes keys that a split has moved to another partition (PART-1).
     ForeignKeysWritten,
-    /// A partition takes writes while it is being split (PART-2).
+    /// A partition accepts writes while it is being split (PART-2).
     SplitUnfrozen,
-    /// A split ends before a majority holds the child (PART-3).
+    /// A split completes before a majority holds the child (PART-3).
     SplitEndsEarly,
-    /// The child of a split does not get the idempotency keys (ONCE-1).
+    /// The child of a split does not inherit the idempotency keys (ONCE-1).
     KeysNotInherited,
-    /// A node drops its replica as soon as the row says that it is to leave (PART-5).
+    /// A node drops its replica as soon as the metadata record marks it as leaving (PART-5).
     DropsUnconfirmed,
-    /// A sleeping follower does not wake when its leader's reports end (LIVE-8).
+    /// A sleeping follower does not wake when its leader stops reporting (LIVE-8).
     SleepsUnheard,
-    /// Rows are written whatever they have become meanwhile (MEM-3).
+    /// Metadata records are written without checking for concurrent changes (MEM-3).
     RowsUncompared,
-    /// Voters change although no majority of them could commit a write (MEM-5).
+    /// The voter set changes even though no majority of it could commit a write (MEM-5).
     VotersUnready,
-    /// Members change by rows that are not the newest (MEM-8).
+    /// Membership changes are based on stale metadata records (MEM-8).
     RowsOutdated,
-    /// Changes are read without a look at the oldest revision (WATCH-1).
+    /// Changes are read without checking the oldest retained revision (WATCH-1).
     ChangesUnchecked,
-    /// Merges drop changes that can still be asked for (WATCH-2).
+    /// Compactions drop changes that can still be requested (WATCH-2).
     ChangesEarly,
     /// A page of changes claims to reach the replica's newest revision (WATCH-3).
     ProgressByClock,
-    /// A page that begins beyond the replica's newest revision ends at that one (WATCH-4).
+    /// A page that starts after the replica's newest revision moves the cursor back to that revision (WATCH-4).
     CursorGoesBack,
-    /// A restore leaves the clock and the oldest revision as they are (WATCH-5).
+    /// A restore does not advance the clock or the oldest revision (WATCH-5).
     RestoreKeepsClock,
-    /// A lease ends at its first end, although it was renewed (LEASE-1).
+    /// A lease expires at its original deadline even though it was renewed (LEASE-1).
     RenewalsIgnored,
     /// A lock's key keeps its fencing token when it is overwritten without its lease (LEASE-7).
     LockTokensKept,
-    /// Each new leader gives all leases their whole TTL again (LEASE-2).
+    /// Each new leader resets all leases to their full TTL (LEASE-2).
     LeasesBeginAnew,
-    /// A lease is renewed whose keys have begun to go (LEASE-3).
+    /// A lease can be renewed after the removal of its keys has started (LEASE-3).
     EndingRenewed,
 }
 
 impl Failpoint {
-    /// The failpoints that the simulation finds. The others need a planned order of events, and show in tests of consensusd and of storaged.
+    /// The failpoints that the simulation detects. The others need a specific order of events and are covered by tests
+    /// in consensusd and storaged.
     pub const ALL: [Failpoint; 54] = [
         Failpoint::RestoreAlways,
         Failpoint::LeaseReads,
@@ -215,48 +218,48 @@ impl Failpoint {
 }
 
 mod machine {
-    #![cfg_attr(feature = "simulation", allow(dead_code, reason = "the simulation switches"))]
+    #![cfg_attr(feature = "simulation", allow(dead_code, reason = "the simulation replaces some of these"))]
     use super::Failpoint;
     use std::time::{Instant, SystemTime, UNIX_EPOCH};
 
-    /// Monotone time.
+    /// Returns the current monotonic time.
     #[inline]
     pub fn now() -> Instant {
         Instant::now()
     }
 
-    /// Milliseconds since 1970 by the wall clock; it may jump.
+    /// Returns the wall clock time in Unix milliseconds. This clock can jump.
     pub fn wall_ms() -> u64 {
         SystemTime::now()
             .duration_since(UNIX_EPOCH)
             .map_or(0, |since| u64::try_from(since.as_millis()).unwrap_or(u64::MAX))
     }
 
-    /// Microseconds since the machine was started (`CLOCK_BOOTTIME`). Nobody sets this clock, it goes on while the machine is
-    /// suspended, and all processes of a node see the same one.
+    /// Returns the microseconds since boot (`CLOCK_BOOTTIME`). This clock cannot be set, keeps running during suspend
+    /// and is shared by all processes of a node.
     ///
     /// # Panics
-    /// There is no `CLOCK_BOOTTIME`, which Linux has since 2.6.39.
+    /// Panics if `CLOCK_BOOTTIME` is unavailable. Linux has provided it since 2.6.39.
     pub fn up_us() -> u64 {
-        let up = nix::time::clock_gettime(nix::time::ClockId::CLOCK_BOOTTIME).expect("CLOCK_BOOTTIME is always there");
+        let up = nix::time::clock_gettime(nix::time::ClockId::CLOCK_BOOTTIME).expect("CLOCK_BOOTTIME should be available");
         u64::try_from(std::time::Duration::from(up).as_micros()).unwrap_or(u64::MAX)
     }
 
-    /// Fills bytes from the kernel's random source.
+    /// Fills `bytes` from the kernel's random source.
     ///
     /// # Panics
-    /// The kernel's random source fails, which Linux does not do after boot.
+    /// Panics if the random source fails, which does not happen on Linux after boot.
     pub fn draw(bytes: &mut [u8]) {
         getrandom::fill(bytes).expect("getrandom(2)");
     }
 
-    /// Whether this thread is in a simulated world: never without a simulation.
+    /// Returns whether this thread is in a simulated world, which is never the case without the `simulation` feature.
     #[inline]
     pub const fn is_simulated() -> bool {
         false
     }
 
-    /// Whether a failpoint is on: never without a simulation.
+    /// Returns whether a failpoint is enabled, which is never the case without the `simulation` feature.
     #[inline]
     pub const fn failpoint(_: Failpoint) -> bool {
         false

@@ -1,4 +1,4 @@
-//! Switches between the machine's clocks and those of the simulated world that this thread has entered.
+//! Dispatches to the simulated world that the current thread has entered, or else to the system.
 
 use super::{Failpoint, machine};
 use std::cell::{Cell, RefCell};
@@ -8,23 +8,24 @@ use std::rc::Rc;
 use std::task::{Context, Poll, Waker};
 use std::time::{Duration, Instant};
 
-/// Time, randomness and tasks of a simulation, in one thread. The process that runs now is the one whose code calls.
+/// The time, randomness and tasks of a single-threaded simulation. Methods act on the simulated process that calls
+/// them.
 pub trait World {
-    /// Monotone time of the process that runs now.
+    /// Returns the monotonic time of the current process.
     fn now(&self) -> Instant;
-    /// Wall clock of the process that runs now, in milliseconds since 1970.
+    /// Returns the wall clock time of the current process, in Unix milliseconds.
     fn wall_ms(&self) -> u64;
-    /// Microseconds since the machine of the process that runs now was started.
+    /// Returns the microseconds since the current process's machine booted.
     fn up_us(&self) -> u64;
-    /// Fills bytes with random ones that follow from the seed.
+    /// Fills `bytes` with pseudorandom data derived from the seed.
     fn draw(&self, bytes: &mut [u8]);
-    /// Runs a task until it ends, or the process that runs now does.
+    /// Spawns a task that runs until it completes or the current process exits.
     fn spawn(&self, task: Pin<Box<dyn Future<Output = ()> + Send>>);
-    /// Wakes a task at a time of the process that runs now. Returns the timer's id for [`World::cancel`].
+    /// Wakes a task when the current process's clock reaches `at`. Returns a timer id for [`World::cancel`].
     fn wake_at(&self, at: Instant, waker: &Waker) -> (u64, u64);
     /// Cancels a timer that has not fired.
     fn cancel(&self, timer: (u64, u64));
-    /// Rings a doorbell of the node whose process runs now.
+    /// Rings a doorbell on the current process's node.
     fn ring(&self, waiter: crate::Waiter);
 }
 
@@ -33,8 +34,8 @@ thread_local! {
     static PLANTED: Cell<Option<Failpoint>> = const { Cell::new(None) };
 }
 
-/// Keeps this thread in a world until it is dropped.
-#[must_use = "dropping it leaves the world"]
+/// A guard that makes the thread leave its simulated world when dropped.
+#[must_use = "dropping the guard leaves the simulated world"]
 pub struct WorldGuard(());
 
 impl Drop for WorldGuard {
@@ -43,47 +44,47 @@ impl Drop for WorldGuard {
     }
 }
 
-/// Puts this thread into a world.
+/// Enters a simulated world on this thread.
 ///
 /// # Panics
-/// This thread is in a world already.
+/// Panics if this thread is already in one.
 pub fn enter(world: Rc<dyn World>) -> WorldGuard {
     let before = WORLD.replace(Some(world));
-    assert!(before.is_none(), "one world at a time");
+    assert!(before.is_none(), "this thread is already in a simulated world");
     WorldGuard(())
 }
 
-/// The world that this thread is in; `None`: the machine's clocks are used.
+/// Returns this thread's simulated world, or `None` if the thread uses the system clocks.
 pub fn current() -> Option<Rc<dyn World>> {
     WORLD.with_borrow(Clone::clone)
 }
 
-/// Whether this thread is in a world.
+/// Returns whether this thread is in a simulated world.
 pub fn is_simulated() -> bool {
     WORLD.with_borrow(Option::is_some)
 }
 
-/// Monotone time, of the world if this thread is in one.
+/// Returns the monotonic time, which is simulated if this thread is in a world.
 pub fn now() -> Instant {
     clock().unwrap_or_else(machine::now)
 }
 
-/// Monotone time of the world; `None`: this thread is in none.
+/// Returns the simulated monotonic time, or `None` outside a world.
 pub fn clock() -> Option<Instant> {
     WORLD.with_borrow(|world| world.as_ref().map(|world| world.now()))
 }
 
-/// Milliseconds since 1970 by the wall clock; it may jump.
+/// Returns the wall clock time in Unix milliseconds. This clock can jump.
 pub fn wall_ms() -> u64 {
     current().map_or_else(machine::wall_ms, |world| world.wall_ms())
 }
 
-/// Microseconds since the machine was started.
+/// Returns the microseconds since boot.
 pub fn up_us() -> u64 {
     current().map_or_else(machine::up_us, |world| world.up_us())
 }
 
-/// Fills bytes from the kernel's random source, or by the world's seed.
+/// Fills `bytes` from the world's seeded generator, or from the kernel's random source outside a world.
 pub fn draw(bytes: &mut [u8]) {
     match current() {
         Some(world) => world.draw(bytes),
@@ -91,32 +92,32 @@ pub fn draw(bytes: &mut [u8]) {
     }
 }
 
-/// Turns one failpoint on for this thread, or none.
+/// Sets or clears this thread's single active failpoint.
 pub fn plant(fault: Option<Failpoint>) {
     PLANTED.set(fault);
 }
 
-/// Whether a failpoint is on in this thread.
+/// Returns whether a failpoint is enabled on this thread.
 pub fn failpoint(fault: Failpoint) -> bool {
     PLANTED.get() == Some(fault)
 }
 
-/// A future that ends at a time of the world that this thread is in.
+/// A future that completes at a given simulated time.
 pub struct Timer {
     at: Instant,
-    /// The id that cancels it, and the task that waits.
+    /// The id of the registered timer and the waker of the waiting task.
     set: Option<((u64, u64), Waker)>,
 }
 
 impl Timer {
-    /// A timer that ends at `at`.
+    /// Creates a timer that fires at `at`.
     pub fn at(at: Instant) -> Timer {
         Timer { at, set: None }
     }
 
-    /// A timer that ends after `duration`.
+    /// Creates a timer that fires after `duration`.
     pub fn after(duration: Duration) -> Timer {
-        // A duration beyond the clock's range is as good as for ever.
+        // Treat a duration that overflows the clock as effectively infinite.
         let now = now();
         let at = now.checked_add(duration);
         Timer::at(at.unwrap_or(now + Duration::from_secs(1 << 30)))
@@ -133,7 +134,7 @@ impl Future for Timer {
     type Output = ();
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<()> {
-        // A task outside of its world is about to be dropped.
+        // A task that is polled outside its world is about to be dropped.
         let Some(world) = current() else {
             return Poll::Pending;
         };

@@ -1,24 +1,24 @@
-//! What validators tell each other in BFT mode, and gatewayd shows.
+//! Status that validators exchange in BFT mode and that gatewayd displays.
 
 use serde::{Deserialize, Serialize};
 
-/// Why a member does not vote, by its own word.
+/// The reason that a member reports for not voting.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Abstention {
-    /// It is no validator yet.
+    /// The member is not a validator yet.
     Joining,
-    /// Somebody else signs with its key.
+    /// Another node is signing with the member's key.
     Cloned,
-    /// It has started, and waits until a quorum has told it its last vote.
+    /// The member has just started and is waiting for a quorum to report its last vote.
     Asking,
-    /// Its data directory is an older copy.
+    /// The member's data directory is an outdated copy.
     StaleDisk,
-    /// Its rings are too small for the cluster's blocks.
+    /// The member's rings are too small for the cluster's blocks.
     SmallRings,
-    /// Its disk takes no more blocks.
+    /// The member's disk cannot store more blocks.
     Disk,
-    /// It lacks blocks.
+    /// The member is missing blocks.
     Behind,
-    /// Its clock is behind, so that the others' blocks are of its future.
+    /// The member's clock is behind, so other validators' blocks appear to come from the future.
     ClockBehind,
 }

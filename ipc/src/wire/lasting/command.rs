@@ -1,8 +1,9 @@
-//! What a log entry says: commands to the state machine, and their outcomes.
+//! State machine commands and their outcomes.
 //!
-//! A normal entry's payload is stamped bytes: a [`Stamp`], then the postcard of a [`Command`]. gatewayd encodes the
-//! command, consensusd puts the stamp in front without looking inside, storaged decodes both at apply. Payloads are on disk and cross nodes: variants are only ever added at the end of an enum, and
-//! fields never change (docs/formats/wire.md).
+//! The payload of a normal log entry is a [`Stamp`] followed by a postcard-encoded [`Command`]. gatewayd encodes the
+//! command, consensusd prepends the stamp without decoding it, and storaged decodes both when it applies the entry.
+//! Payloads are stored on disk and sent between nodes, so enum variants may only be appended and fields never change
+//! (docs/formats/wire.md).
 
 pub use super::item::Item;
 
@@ -12,21 +13,21 @@ use crate::wire::{GroupId, NodeId, RandomId, Revision, WireError, decode_first, 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-/// Who asks, so that each command takes effect once.
+/// Identifies a request within a session, so that its command is applied exactly once.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct SessionRef {
-    /// The session: the incarnation of the gateway that the client spoke to.
+    /// The session id, which identifies the gateway instance that received the request.
     pub session: RandomId,
-    /// Number of the request within the session, from 1.
+    /// The request's sequence number within the session, starting at 1.
     pub sequence: u64,
-    /// Every request below this one was answered; its result may be forgotten.
+    /// All requests below this sequence number have completed, so their results may be discarded.
     pub low_water: u64,
 }
 
-/// A client's Idempotency-Key with the fingerprint of the request that it came with.
+/// A client's Idempotency-Key and the fingerprint of its request.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct IdempotencyKey {
-    /// The client's text, 1 to 255 bytes.
+    /// The client-supplied key, 1 to 255 bytes long.
     pub key: String,
     /// A 128-bit hash over everything else in the request.
     pub fingerprint: u128,
@@ -35,101 +36,105 @@ pub struct IdempotencyKey {
 /// One command of the replicated state machine.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Command {
-    /// Opens a gateway session. Opening an open one changes nothing.
+    /// Opens a gateway session. This is a no-op if the session is already open.
     OpenSession {
         /// The session.
         session: RandomId,
-        /// The node whose gateway it is.
+        /// The node on which the gateway runs.
         node: NodeId,
     },
-    /// Reads and writes, in one revision.
+    /// Executes a transaction at a single revision.
     Write {
         /// Exactly-once identity of the request.
         origin: SessionRef,
-        /// The range epoch that the gateway routed by; another one at apply gives [`Outcome::WrongEpoch`].
+        /// The range epoch that the gateway used for routing. A mismatch at apply time yields [`Outcome::WrongEpoch`].
         epoch: u64,
-        /// The client's idempotency key, when it gave one.
+        /// The client's idempotency key, if any.
         idempotency: Option<IdempotencyKey>,
-        /// What to do.
+        /// The transaction to execute.
         txn: Txn,
     },
-    /// Nothing but logged time: clears away the sessions that are expired, as opening one does, and expired idempotency keys, as every
-    /// command does. Nobody proposes it; it stays for the numbers of those behind it, which are on disk.
+    /// Advances logged time only. It removes expired sessions, as `OpenSession` does, and expired idempotency keys, as
+    /// every command does. This command is never proposed. It remains to preserve the on-disk tags of later variants.
     Tick,
-    /// Reserved by release 0.1.0: applying it answers [`Outcome::Unsupported`]. See [`Command::BeginSplit`].
+    /// Reserved by release 0.1.0. Applying it yields [`Outcome::Unsupported`]. See [`Command::BeginSplit`].
     Split {
         /// First key of the right child.
         at: Bytes,
     },
-    /// A leader's first word in its term, before any other proposal of it: what outcomes depend on from here on, and why it
-    /// leads. Repeated by a leader that was restored, which is no new election.
+    /// A leader's first proposal in its term. It records the settings that later outcomes depend on, and the cause of
+    /// the election. A leader that is restored after a restart proposes it again, which does not count as a new
+    /// election.
     Lead {
         /// The leader's node.
         node: NodeId,
-        /// Why it came to lead.
+        /// The cause of the election.
         cause: Cause,
-        /// Its settings, which are the group's from this entry on.
+        /// The leader's settings, which apply to the group from this entry on.
         rules: Rules,
     },
-    /// From this entry on the group's log and state may hold what nodes below this level do not know. To be proposed only once every member
-    /// knows the level. Since release 0.2.
+    /// Raises the group's format level. From this entry on, the log and state may hold data that nodes below the level
+    /// cannot read, so propose it only once every member supports the level. Since release 0.2.
     Raise {
         /// See [`LEVEL`].
         level: u32,
     },
-    /// Has each replica compute the root of its state as it is after this entry. Since level 2.
+    /// Makes each replica compute the root hash of its state as of this entry. Since level 2.
     Seal,
     /// A [`Command::Write`] that its client has signed. Validators check the signature before they vote. Only in BFT mode.
     Signed {
         /// Exactly-once identity of the request.
         origin: SessionRef,
-        /// The range epoch that the gateway routed by.
+        /// The range epoch that the gateway used for routing.
         epoch: u64,
-        /// The client's idempotency key, which keeps a node from using the signature twice.
+        /// The client's idempotency key, which prevents a node from replaying the signature.
         idempotency_key: String,
-        /// What to do.
+        /// The transaction to execute.
         txn: Txn,
-        /// Of key and transaction.
+        /// The client's signature over the idempotency key and the transaction.
         signature: Box<ClientSignature>,
     },
-    /// A [`Command::Write`] of a user. Since level 3.
+    /// A [`Command::Write`] that is attributed to a user. Since level 3.
     WriteBy {
         /// Exactly-once identity of the request.
         origin: SessionRef,
-        /// The range epoch that the gateway routed by.
+        /// The range epoch that the gateway used for routing.
         epoch: u64,
-        /// The client's idempotency key, when it gave one.
+        /// The client's idempotency key, if any.
         idempotency: Option<IdempotencyKey>,
-        /// What to do.
+        /// The transaction to execute.
         txn: Txn,
-        /// The user, whose rights the gateway has checked.
+        /// The user, whose permissions the gateway has already checked.
         by: String,
     },
-    /// Splits the group's range. It takes no writes until [`Command::EndSplit`]. Since level 4, like all that follow.
+    /// Splits the group's range. The group rejects writes until [`Command::EndSplit`]. This and all later variants
+    /// require level 4.
     BeginSplit(Box<Split>),
-    /// A majority holds the child: the group takes writes again, and may remove the child's keys.
+    /// Completes a split once a majority holds the child. The group accepts writes again and may remove the child's
+    /// keys.
     EndSplit {
-        /// The child.
+        /// The child group.
         child: GroupId,
     },
-    /// Removes some of the keys that a split has left outside of the group's range.
+    /// Removes a batch of the keys that a split left outside the group's range.
     Sweep,
-    /// Moves the group's clock to a revision that another group has given out.
+    /// Advances the group's clock to a revision that another group has issued.
     Advance {
-        /// The revision; 0: one second beyond the clock, for a node that goes on alone.
+        /// The target revision. The value 0 advances the clock by one second, for recovery from a single surviving
+        /// node.
         to: Revision,
     },
-    /// A [`Command::WriteBy`] that gets a later revision than one of another group.
+    /// A [`Command::WriteBy`] whose revision must be later than a given revision from another group.
     WriteAfter {
         /// Exactly-once identity of the request.
         origin: SessionRef,
-        /// The range epoch that the gateway routed by.
+        /// The range epoch that the gateway used for routing.
         epoch: u64,
-        /// The client's idempotency key, when it gave one.
+        /// The client's idempotency key, if any.
         idempotency: Option<IdempotencyKey>,
-        /// What to do.
+        /// The transaction to execute.
         txn: Txn,
-        /// The user; empty: none.
+        /// The user, or empty if there is none.
         by: String,
         /// The highest revision that the gateway has seen.
         after: Revision,
@@ -139,66 +144,75 @@ pub enum Command {
 /// A client's signature of a write (docs/formats/bft.md).
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ClientSignature {
-    /// The client's Ed25519 key.
+    /// The client's Ed25519 public key.
     pub public_key: [u8; 32],
-    /// The write is in no block that is later, in milliseconds since 1970.
+    /// The latest block time at which the write may be included, in Unix milliseconds.
     pub expires_unix_ms: u64,
-    /// Ed25519.
+    /// The Ed25519 signature.
     pub signature: Bytes,
 }
 
-/// The highest level of a group's log that this version knows. What an entry does, and how a state is written, depends on the level in the
-/// log, never on the executable, so that all replicas agree while they run different versions.
+/// The highest format level that this version supports.
 ///
-/// 0 is release 0.1.0. 1 is release 0.2: the state record names its level. 2: the group keeps a chain (TamperLock). 3: [`WATCH_LEVEL`].
-/// 4: [`PARTITION_LEVEL`].
+/// The effect of an entry and the layout of the state depend on the level recorded in the log, never on the executable,
+/// so that replicas agree even while they run different versions.
+///
+/// - 0: release 0.1.0.
+/// - 1: release 0.2. The state record includes its level.
+/// - 2: the group maintains a chain (TamperLock).
+/// - 3: [`WATCH_LEVEL`].
+/// - 4: [`PARTITION_LEVEL`].
 pub const LEVEL: u32 = 4;
-/// From this level on a group can be split.
+/// The format level from which a group can be split.
 pub const PARTITION_LEVEL: u32 = 4;
-/// The level from which BFT mode measures durations with monotonic clocks, and remembers a signed write until its signature expires.
+/// The format level from which BFT mode measures durations with monotonic clocks and tracks a signed write until its
+/// signature expires.
 pub const MONOTONIC_LEVEL: u32 = 4;
 
-/// From this level on a group keeps what watches need, and has expiry, leases, restores and the other operations after [`Op::Range`].
+/// The format level from which a group supports watches, expiry, leases, restores and the other operations declared
+/// after [`Op::Range`].
 pub const WATCH_LEVEL: u32 = 3;
 
-/// How many kinds of commands this version knows; a later one has a higher number in its first byte.
+/// Number of [`Command`] variants in this version. A command added by a newer version starts with a tag of at least
+/// this value.
 const COMMANDS: u32 = 14;
-/// The number of [`Command::BeginSplit`].
+/// The variant tag of [`Command::BeginSplit`].
 const BEGIN_SPLIT: u8 = 9;
 
-/// Whether a log entry's payload has a [`Command::BeginSplit`], without decoding it.
+/// Returns whether a log entry's payload is a [`Command::BeginSplit`], without decoding it.
 pub fn begins_split(payload: &[u8]) -> bool {
     payload.get(STAMP_BYTES) == Some(&BEGIN_SPLIT)
 }
 
-/// The same for [`Command::EndSplit`], which is the next one.
+/// Returns whether a log entry's payload is a [`Command::EndSplit`], whose tag follows that of `BeginSplit`.
 pub fn ends_split(payload: &[u8]) -> bool {
     payload.get(STAMP_BYTES) == Some(&(BEGIN_SPLIT + 1))
 }
 
-/// Whether a log entry's payload has a command that a newer version has added.
+/// Returns whether a log entry's payload holds a command that was added by a newer version.
 pub fn is_newer(payload: &[u8]) -> bool {
     let command = payload.get(STAMP_BYTES..).unwrap_or_default();
     decode_first::<u32>(command).is_ok_and(|(kind, _)| kind >= COMMANDS)
 }
 
-/// Settings that outcomes depend on. They are in the log, so that all replicas apply an entry under the same ones (DET-1),
-/// whatever their own configurations say.
+/// Settings that affect command outcomes. They are replicated through the log so that all replicas apply an entry with
+/// the same values, regardless of their local configuration (DET-1).
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Rules {
-    /// Data bytes beyond which growth is refused; 0: none.
+    /// The data size in bytes above which further growth is rejected, or 0 for no quota.
     pub quota_bytes: u64,
-    /// Live idempotency keys.
+    /// Maximum number of live idempotency keys.
     pub idempotency_keys_max: u64,
-    /// How long one is kept, in logged time.
+    /// Retention period of an idempotency key, in logged time.
     pub idempotency_ttl_ms: u64,
-    /// How long an unused session is kept, in logged time.
+    /// Retention period of an idle session, in logged time.
     pub session_ttl_ms: u64,
-    /// How long superseded versions are kept, in logged time; up to an eighth longer.
+    /// Retention period of superseded versions, in logged time. They may be retained up to one eighth longer.
     pub history_ms: u64,
 }
 
-/// What holds before a leader has said otherwise. Never to be changed: old logs were applied under it.
+/// The settings in effect until a leader logs its own. Never change them, because existing logs were applied with these
+/// values.
 impl Default for Rules {
     fn default() -> Self {
         Rules {
@@ -211,105 +225,107 @@ impl Default for Rules {
     }
 }
 
-/// Why a node came to lead a group.
+/// The reason why a node became the leader of a group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Cause {
-    /// It knew of no leader before: a new group, or all nodes were away.
+    /// No previous leader was known, because the group is new or all nodes were down.
     NoLeader,
-    /// Nothing was heard of the leader on this node.
+    /// Contact with the previous leader, on the given node, timed out.
     Silence(NodeId),
-    /// The leader's node refused connections.
+    /// The previous leader's node refused connections.
     Refused(NodeId),
-    /// The leader on this node handed over.
+    /// The previous leader, on the given node, transferred leadership.
     HandOver(NodeId),
 }
 
-/// An election, as a group remembers it.
+/// An entry in a group's election history.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Election {
     /// The term.
     pub term: u64,
-    /// Who was elected.
+    /// The elected node.
     pub node: NodeId,
-    /// Why.
+    /// The cause of the election.
     pub cause: Cause,
 }
 
-/// What applying a [`Command`] gives; the same on every replica.
+/// The result of applying a [`Command`]. It is identical on every replica.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Outcome {
-    /// A write's result; also of a repeat, which gets the first one.
+    /// The result of a write. A duplicate gets the original result.
     Done(TxnResult),
-    /// A session is open.
+    /// The session is open.
     SessionOpen,
-    /// Time was logged. Also of the commands about partitions, whose effect the state shows.
+    /// Logged time advanced. Partition commands also return this, and their effect is visible in the state.
     Ticked,
-    /// The session is not open (never was, or expired): nothing was applied.
+    /// The session was never opened or has expired. Nothing was applied.
     SessionUnknown,
-    /// The request number lies below the session's low-water mark: nothing was applied.
+    /// The sequence number is below the session's low-water mark. Nothing was applied.
     BelowLowWater,
-    /// The idempotency key was used for another request: nothing was applied.
+    /// The idempotency key was already used for a different request. Nothing was applied.
     IdempotencyKeyReused,
-    /// Too many live idempotency keys: nothing was applied.
+    /// There are too many live idempotency keys. Nothing was applied.
     IdempotencyKeysExhausted,
-    /// A key outside this group's range, a range epoch that has passed, or a split that is under way: nothing was applied.
+    /// A key is outside the group's range, the range epoch is stale, or a split is in progress. Nothing was applied.
     WrongEpoch {
-        /// The epoch in force.
+        /// The current epoch.
         epoch: u64,
     },
-    /// The soft space quota is reached and the command would grow the store: nothing was applied.
+    /// The soft space quota has been reached and the command would grow the store. Nothing was applied.
     QuotaExceeded,
-    /// A malformed command (a key written twice, too many operations, a limit passed): nothing was applied.
+    /// The command is malformed, for example because it writes a key twice, has too many operations or exceeds a limit.
+    /// Nothing was applied.
     Invalid {
-        /// Why. The same text in all versions, since it is part of the state (DET-1).
+        /// The reason. The text is part of the replicated state, so it must be identical in all versions (DET-1).
         message: String,
     },
-    /// A command that this version does not carry out.
+    /// This version does not support the command.
     Unsupported,
-    /// A leader's first entry is taken.
+    /// A [`Command::Lead`] was applied.
     Led,
-    /// The group has this level. Since release 0.2.
+    /// A [`Command::Raise`] was applied. Since release 0.2.
     Raised {
-        /// The level.
+        /// The group's format level.
         level: u32,
     },
-    /// The replicas compute a seal. Since level 2.
+    /// The replicas have started to compute a seal. Since level 2.
     Sealed {
-        /// The size of the chain with the seal's leaf.
+        /// The size of the chain, including the seal's leaf.
         size: u64,
     },
-    /// The lease has ended, or never was: nothing was applied. Since level 3, like all that follow.
+    /// The lease no longer exists or never did. Nothing was applied. This and all later variants require level 3.
     LeaseUnknown {
-        /// Its id.
+        /// The lease id.
         lease: u64,
     },
-    /// A restore is under way, and the command is no part of it: nothing was applied.
+    /// A restore is in progress and the command is not part of it. Nothing was applied.
     Restoring,
-    /// The group has been written to, and takes no restore: nothing was applied.
+    /// The restore was rejected because the group has already been written to. Nothing was applied.
     NotEmpty,
 }
 
-/// What a leader knows of time as it proposes a command: all that the state machine ever learns of it.
+/// The leader's clock readings when it proposed a command. Stamps are the state machine's only source of time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Stamp {
-    /// The revision that is proposed, by the leader's wall clock.
+    /// The proposed revision, derived from the leader's wall clock.
     pub revision: Revision,
-    /// Milliseconds since the leader's last stamp in this group and term, by a clock that nobody sets; 0 in the first one.
-    /// Their sum is the logged time, by which sessions and idempotency keys expire: no wall clock that jumps can end them
-    /// early (ONCE-1). What passes between two leaders is not counted.
+    /// Monotonic milliseconds since the leader's previous stamp in this group and term, or 0 in its first stamp.
+    ///
+    /// The sum of these values is the logged time. Sessions and idempotency keys expire by logged time, so a wall clock
+    /// jump cannot expire them early (ONCE-1). Time between two leaders is not counted.
     pub elapsed_ms: u32,
 }
 
-/// Bytes of a stamp: the revision, then the milliseconds, little-endian.
+/// Size of an encoded stamp: the revision followed by the elapsed milliseconds, both little-endian.
 pub const STAMP_BYTES: usize = 12;
 
 impl Stamp {
-    /// A stamp that counts no time.
+    /// Creates a stamp with no elapsed time.
     pub fn at(revision: Revision) -> Stamp {
         Stamp { revision, elapsed_ms: 0 }
     }
 
-    /// Puts it in front of an encoded command.
+    /// Prepends the stamp to an encoded command.
     pub fn on(self, command: &[u8]) -> Bytes {
         let mut out = Vec::with_capacity(STAMP_BYTES + command.len());
         out.extend_from_slice(&self.revision.0.to_le_bytes());
@@ -319,10 +335,10 @@ impl Stamp {
     }
 }
 
-/// Splits a stamped payload into the stamp and the command.
+/// Decodes a payload into its stamp and command.
 ///
 /// # Errors
-/// It is too short, or no command follows.
+/// Returns an error if the payload is too short or the command cannot be decoded.
 pub fn unstamp(payload: &Bytes) -> Result<(Stamp, Command), WireError> {
     let split =
         payload.split_first_chunk::<8>().and_then(|(revision, rest)| Some((revision, rest.first_chunk::<4>()?)));

@@ -1,50 +1,51 @@
-//! How keys end: after a time to live (TTL), or with a lease. Since level 3.
+//! Key expiry, either after a time to live (TTL) or together with a lease. Since level 3.
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-/// How long a key that is written lives.
+/// The lifetime of a written key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Life {
-    /// So many milliseconds.
+    /// The key expires after this many milliseconds.
     Ttl(u64),
-    /// As long as the lease with this id.
+    /// The key is attached to the lease with this id.
     Lease(u64),
 }
 
-/// A put that is made when a key ends, in the same revision.
+/// A put that is executed when a key expires, at the same revision.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct OnExpiry {
-    /// The key that is written. If it is the one that ends, that is overwritten and not deleted.
+    /// The key to write. If this is the expiring key, it is overwritten instead of deleted.
     pub key: Bytes,
-    /// `None`: the value of the key that ends.
+    /// The value to write, or `None` to use the value of the expiring key.
     pub value: Option<Bytes>,
 }
 
-/// The end of a key, as its version has it.
+/// The expiry information that is stored with a version of a key.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Expiry {
-    /// Its lease; 0: it has a TTL of its own.
+    /// The lease id, or 0 if the key has its own TTL.
     pub lease: u64,
-    /// The end by the group's expiry clock; 0 with a lease.
+    /// The deadline on the group's expiry clock, or 0 if the key has a lease.
     pub due_ms: u64,
-    /// It does not end before this time, in milliseconds since 1970. With a lease it is stored as 0, and reads fill it in while the lease lives.
+    /// The earliest time at which the key can expire, in Unix milliseconds. For a leased key this is stored as 0, and
+    /// reads fill it in while the lease is live.
     pub unix_ms: u64,
-    /// What is written then.
+    /// The put to execute when the key expires.
     pub on_expiry: Option<OnExpiry>,
 }
 
 impl OnExpiry {
-    /// Bytes of its key and value.
+    /// Returns the combined size of the key and value in bytes.
     pub fn bytes(&self) -> usize {
         self.key.len() + self.value.as_ref().map_or(0, Bytes::len)
     }
 }
 
 impl Expiry {
-    /// The most bytes of its encoding.
+    /// Returns an upper bound on the encoded size in bytes.
     pub fn bytes(&self) -> usize {
-        /// Three numbers, two lengths, and what says which fields are there.
+        /// Space for three integers, two length prefixes and the `Option` tags.
         const NUMBERS: usize = 48;
         NUMBERS + self.on_expiry.as_ref().map_or(0, OnExpiry::bytes)
     }

@@ -1,5 +1,5 @@
-//! The bytes of commands and of their outcomes, which are in logs, in snapshots, and between nodes: every version since 5eb6252 writes and
-//! reads them.
+//! Tests the exact encoding of commands and outcomes, which are stored in logs and snapshots and sent between nodes.
+//! Every version since 5eb6252 reads and writes these bytes.
 
 use super::command::{
     Cause, Command, Compare, CompareOp, CompareTarget, IdempotencyKey, Item, Move, Op, OpResult, Order, Outcome, Rules,
@@ -15,12 +15,12 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use std::fmt::Debug;
 
-/// Written so, and read back from it.
+/// Asserts that each message encodes to the given hexadecimal bytes and decodes from them.
 fn are<T: Serialize + for<'a> Deserialize<'a> + Debug + PartialEq>(all: Vec<(T, &str)>) {
     for (message, bytes) in all {
         let bytes = hex(bytes);
         assert_eq!(encode(&message), bytes, "{message:?}");
-        assert_eq!(decode::<T>(&bytes).expect("what was written"), message);
+        assert_eq!(decode::<T>(&bytes).expect("the expected bytes should decode"), message);
     }
 }
 

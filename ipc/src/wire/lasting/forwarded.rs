@@ -1,77 +1,77 @@
-//! What a gateway forwards to another node: reads and proposals, with their answers.
+//! The reads and proposals that a gateway forwards to another node, and their responses.
 
 use super::command::{Election, Item, Order};
 use crate::wire::{GroupId, NodeId, Revision};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-/// A read of one group.
+/// A read request for one group.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ReadRequest {
     /// The group.
     pub group: GroupId,
-    /// The range epoch that the reader routed by; 0: any.
+    /// The range epoch used for routing, or 0 to accept any epoch.
     pub epoch: u64,
-    /// The read waits until this index is applied; 0: whatever is there.
+    /// The index that must be applied before the read runs, or 0 to read immediately.
     pub min_index: u64,
-    /// What is read.
+    /// The data to read.
     pub query: Query,
 }
 
-/// What is read.
+/// Selects the data that a read returns.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Query {
     /// One key.
     Get {
         /// The key.
         key: Bytes,
-        /// As of this revision; `None`: the newest.
+        /// The revision to read at, or `None` for the latest.
         revision: Option<Revision>,
     },
     /// A range in key order.
     Range {
-        /// First key.
+        /// The inclusive start of the range.
         start: Bytes,
-        /// First key beyond; empty: to the end of the key space.
+        /// The exclusive end of the range, or empty for no upper bound.
         end: Bytes,
-        /// At most so many items.
+        /// Maximum number of items to return.
         limit: u32,
-        /// At most so many bytes of keys and values, but at least one item.
+        /// Maximum total size of the returned keys and values. The first item is returned even if it exceeds this.
         max_bytes: u32,
-        /// As of this revision; `None`: the newest.
+        /// The revision to read at, or `None` for the latest.
         revision: Option<Revision>,
-        /// Leave the values out.
+        /// Whether to omit the values.
         keys_only: bool,
     },
-    /// The elections that the group remembers.
+    /// The group's election history.
     Elections,
-    /// A range in another order than that of its keys. Since level 3.
+    /// A range in an order other than ascending key order. Since level 3.
     Sorted(Box<Sorted>),
 }
 
-/// See [`Query::Sorted`].
+/// The parameters of [`Query::Sorted`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Sorted {
-    /// First key.
+    /// The inclusive start of the range.
     pub start: Bytes,
-    /// First key beyond; empty: to the end of the key space.
+    /// The exclusive end of the range, or empty for no upper bound.
     pub end: Bytes,
-    /// At most so many items.
+    /// Maximum number of items to return.
     pub limit: u32,
-    /// At most so many bytes of keys and values, but at least one item.
+    /// Maximum total size of the returned keys and values. The first item is returned even if it exceeds this.
     pub max_bytes: u32,
-    /// As of this revision; `None`: the newest.
+    /// The revision to read at, or `None` for the latest.
     pub revision: Option<Revision>,
-    /// Leave the values out.
+    /// Whether to omit the values.
     pub keys_only: bool,
-    /// Which come first.
+    /// The sort order.
     pub order: Order,
-    /// The last item of the page before: the revision that it is sorted by, and its key.
+    /// The sort revision and key of the last item on the previous page.
     pub after: Option<(Revision, Bytes)>,
 }
 
 impl Query {
-    /// The revision that is asked for, if it is not the newest.
+    /// Returns the requested revision, or `None` for the latest.
     pub fn revision(&self) -> Option<Revision> {
         match self {
             Query::Get { revision, .. } | Query::Range { revision, .. } => *revision,
@@ -81,100 +81,102 @@ impl Query {
     }
 }
 
-/// What a read gives.
+/// The result of a successful read.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ReadResponse {
     /// The items, in key order; at most one for `Get`.
     pub items: Vec<Item>,
-    /// Of `Elections`: newest first, and when each was.
+    /// For `Elections`, each election with its revision, newest first.
     pub elections: Vec<(Revision, Election)>,
-    /// Whether a limit cut the answer.
+    /// Whether a limit truncated the result.
     pub more: bool,
-    /// The revision that was read: the asked one, else the group's last at the time.
+    /// The requested revision, or else the group's latest revision at the time of the read.
     pub revision: Revision,
-    /// The applied index that was read at.
+    /// The applied index at the time of the read.
     pub applied_index: u64,
 }
 
-/// Why a read gave nothing.
+/// An error from a read.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum ReadError {
-    /// The group has no replica here.
+    /// The group has no replica on this node.
     #[error("group {0} has no replica on this node")]
     NoReplica(GroupId),
-    /// The range epoch has passed, or the key lies outside the range.
-    #[error("range epoch {epoch} is in force")]
+    /// The range epoch is stale, or the key is outside the group's range.
+    #[error("the partition's range has changed; the current epoch is {epoch}")]
     WrongEpoch {
-        /// The epoch in force.
+        /// The current epoch.
         epoch: u64,
     },
-    /// The asked revision is older than the history kept.
-    #[error("revision is compacted; the oldest kept is {oldest}")]
+    /// The requested revision is older than the retained history.
+    #[error("the revision has been compacted; the oldest available revision is {oldest}")]
     Compacted {
         /// The oldest revision that can be read.
         oldest: Revision,
     },
-    /// The asked revision lies in the future.
-    #[error("revision is not reached yet; the newest is {newest}")]
+    /// The requested revision is in the future.
+    #[error("the revision is in the future; the latest revision is {newest}")]
     FutureRevision {
         /// The newest revision.
         newest: Revision,
     },
-    /// `min_index` was not applied, or the call not come to, within `wait_ms`.
-    #[error("index not applied in time")]
+    /// `wait_ms` elapsed before `min_index` was applied or before the reader processed the call.
+    #[error("timed out waiting for the read index to be applied")]
     NotApplied,
-    /// The disk or the tree failed.
+    /// The disk or the LSM tree failed.
     #[error("storage: {0}")]
     Storage(String),
-    /// A key, or a bound of a range, is longer than any that can be there.
-    #[error("a key of {bytes} bytes, at most {max}")]
+    /// A key or range bound exceeds the maximum key size.
+    #[error("a key of {bytes} bytes exceeds the limit of {max} bytes")]
     KeyTooLarge {
-        /// Its bytes.
+        /// The key size in bytes.
         bytes: u64,
-        /// Most bytes.
+        /// The maximum key size in bytes.
         max: u64,
     },
-    /// A restore is under way. Since level 3, like the next one.
-    #[error("a restore is under way")]
+    /// A restore is in progress. Since level 3.
+    #[error("a restore is in progress")]
     Restoring,
-    /// The range is too large to be sorted by revisions.
-    #[error("the range has more than {keys} keys or {bytes} bytes, which is too much to be sorted by revisions")]
+    /// The range is too large to sort by revision. Since level 3.
+    #[error("the range is too large to sort by revision: it has more than {keys} keys or {bytes} bytes")]
     TooLargeToSort {
-        /// Most keys.
+        /// Maximum number of keys that can be sorted.
         keys: u64,
-        /// Most bytes.
+        /// Maximum number of bytes that can be sorted.
         bytes: u64,
     },
 }
 
-/// Why a proposal or a read index was not given.
+/// An error from a proposal or a read index request.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum ConsensusError {
-    /// This node does not lead the group. Nothing was proposed: the call may be sent to the leader.
+    /// This node does not lead the group. Nothing was proposed, so the call can be retried on the leader.
     #[error("not the leader of the group")]
     NotLeader {
         /// The leader, when known.
         leader: Option<NodeId>,
     },
-    /// The outcome is not known: the entry may or may not be in the log. Sending the same session reference again is safe.
+    /// The outcome is unknown: the entry may or may not be in the log. Retrying with the same session reference is
+    /// safe.
     #[error("leadership was lost before the entry was committed")]
     Uncertain,
-    /// No quorum answered.
-    #[error("no quorum answered")]
+    /// No quorum responded.
+    #[error("no quorum responded")]
     NoQuorum,
-    /// The group has no replica here, or it is not ready yet.
+    /// The group has no replica on this node, or the replica is not ready yet.
     #[error("the group is not ready on this node")]
     NotReady,
-    /// More is asked than the log can take: try later.
+    /// The log cannot accept more proposals at the moment. Retry later.
     #[error("the log is full")]
     Overloaded,
-    /// Cannot be done, with the reason.
+    /// The request was rejected for the given reason.
     #[error("{0}")]
     Refused(String),
-    /// Some ring on the way to a quorum cannot carry it, with which and what to raise.
+    /// The command is too large for a ring on the path to a quorum. The message names the ring and the setting to
+    /// increase.
     #[error("{0}")]
     TooLarge(String),
-    /// A guard or the write's own signature forbids it. Only in BFT mode, where nothing is forwarded.
+    /// The write failed a guard or signature check. This occurs only in BFT mode, where requests are never forwarded.
     #[error("{0}")]
     Forbidden(String),
 }

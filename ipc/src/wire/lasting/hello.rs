@@ -1,31 +1,31 @@
-//! How a node presents itself to another one.
+//! The handshake with which a node identifies itself to a peer.
 
 use crate::wire::{NodeId, RandomId};
 use serde::{Deserialize, Serialize};
 
-/// The first frame on each stream, in both directions. Its fields never change: an older node refuses one with more. What a later version
-/// says besides goes in a frame of its own.
+/// The first frame in each direction of a peer stream. Its fields must never change, because older nodes reject a hello
+/// with extra fields. Send new information in a separate frame.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PeerHello {
     /// Version of the peer protocol.
     pub protocol: u32,
-    /// Start id of the sender's supervisor: a new one means that the node was down.
+    /// The id of the sender's supervisor run. It changes whenever the node restarts.
     pub start: RandomId,
-    /// The sender.
+    /// The sender's identity.
     pub identity: NodeIdentity,
-    /// Whom the sender believes to talk to; `None` during bootstrap.
+    /// The node that the sender expects at the other end, or `None` during bootstrap.
     pub expected: Option<NodeId>,
 }
 
 impl PeerHello {
-    /// Whether the sender runs release `major.minor` or a later one. A frame, question or call that came with a release goes only to nodes
-    /// that have it: an older one drops it, or ends the stream.
+    /// Returns whether the sender runs release `major.minor` or later. Check this before sending a frame, query or call
+    /// that was introduced in that release, because older nodes drop it or close the stream.
     pub fn has_release(&self, major: u64, minor: u64) -> bool {
         is_release(&self.identity.version, major, minor)
     }
 }
 
-/// Whether a version is release `major.minor` or a later one.
+/// Returns whether `version` is release `major.minor` or later.
 pub fn is_release(version: &str, major: u64, minor: u64) -> bool {
     let mut numbers = version.split('.').map(str::parse::<u64>);
     match (numbers.next(), numbers.next()) {
@@ -34,20 +34,20 @@ pub fn is_release(version: &str, major: u64, minor: u64) -> bool {
     }
 }
 
-/// Version of the peer protocol that this executable speaks. Another one turns nodes of other releases away: new frames are added behind
+/// The peer protocol version. Changing it would reject nodes of other releases, so gate new frames on
 /// [`PeerHello::has_release`] instead.
 pub const PEER_PROTOCOL: u32 = 4;
 
-/// The node as it presents itself to peers and clients.
+/// The identity that a node presents to peers and clients.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeIdentity {
-    /// Name.
+    /// The node name.
     pub name: String,
-    /// Internal id; `None` until the cluster is formed.
+    /// The internal id, or `None` until the cluster is formed.
     pub id: Option<NodeId>,
     /// UUID of the data directory.
     pub incarnation: RandomId,
-    /// Cluster id; `None` until the cluster is formed.
+    /// The cluster id, or `None` until the cluster is formed.
     pub cluster: Option<RandomId>,
     /// `ip:port` that peers dial.
     pub addr: String,
@@ -60,9 +60,9 @@ pub struct NodeIdentity {
 /// A reason with a code, for status and errors.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Reason {
-    /// Code in capitals, see docs/errors.md.
+    /// An upper-case code from docs/errors.md.
     pub code: String,
-    /// What, why, and the way out.
+    /// A description of the problem, its cause and the remedy.
     pub message: String,
 }
 

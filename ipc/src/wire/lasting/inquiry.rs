@@ -1,4 +1,5 @@
-//! What gatewayd asks a replica besides keys: changes for watches, leases, the parts of a backup. Since level 4 also one on another node.
+//! Queries from gatewayd to a replica for data other than keys: changes for watches, leases and backup chunks. Since
+//! level 4, they can also be forwarded to a replica on another node.
 
 use super::command::Item;
 use super::forwarded::ReadError;
@@ -7,131 +8,134 @@ use crate::wire::{GroupId, RandomId, Revision};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-/// A question to a replica.
+/// A query that one replica serves from its local state.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Inquiry {
     /// The group.
     pub group: GroupId,
-    /// The range epoch that the gateway routed by; 0: any.
+    /// The range epoch used for routing, or 0 to accept any epoch.
     pub epoch: u64,
-    /// The inquiry waits until this index is applied; 0: whatever is there.
+    /// The index that must be applied before the query runs, or 0 to run it immediately.
     pub min_index: u64,
-    /// What is asked.
+    /// The query to run.
     pub question: Question,
 }
 
-/// What is asked. Each has the [`Answer`] of its name.
+/// The operation of a [`LocalQuery`]. Unless noted otherwise, it returns the [`LocalQueryResponse`] variant of the same
+/// name.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Question {
-    /// How far the replica is, and what it has to do.
+    /// Returns the replica's progress and pending work.
     Status,
-    /// What has changed.
+    /// Returns a page of changes.
     Changes(ChangesQuestion),
-    /// The changes of one key that are kept, newest first.
+    /// Returns the retained changes of one key, newest first.
     Versions {
         /// The key.
         key: Bytes,
-        /// Only those before this revision.
+        /// Only changes before this revision are returned.
         before: Revision,
-        /// At most so many.
+        /// Maximum number of changes to return.
         limit: u32,
     },
-    /// Leases in the order of their ids.
+    /// Returns leases in id order.
     Leases {
-        /// From this id on.
+        /// The lowest lease id to return.
         from: u64,
-        /// At most so many.
+        /// Maximum number of leases to return.
         limit: u32,
     },
-    /// The keys of a lease, in key order.
+    /// Returns the keys attached to a lease, in key order.
     LeaseKeys {
-        /// Its id.
+        /// The lease id.
         lease: u64,
-        /// At most so many.
+        /// Maximum number of keys to return.
         limit: u32,
     },
-    /// Pins the present state for a backup.
+    /// Pins the current state for a backup.
     BeginBackup,
-    /// The next records of a backup. The pin ends with the last ones.
+    /// Returns the next records of a backup. Reading the last records releases the pin.
     Backup {
-        /// What [`Question::BeginBackup`] has given, on this node or another one.
+        /// The result of [`LocalQueryKind::BeginBackup`] on this or another node.
         moment: BackupMoment,
-        /// What the answer before has given; empty: from the beginning.
+        /// The cursor from the previous response, or empty to start at the beginning.
         cursor: Bytes,
     },
-    /// [`Question::BeginBackup`] for one of several partitions, which is then read as of a revision that it has passed.
+    /// Pins one of several partitions for a backup at a revision that it has already reached. The response is
+    /// [`LocalQueryResponse::BeginBackup`].
     PinBackup {
-        /// Names the backup.
+        /// The backup id.
         backup: RandomId,
-        /// The revision.
+        /// The revision to read at.
         revision: Revision,
     },
-    /// Keeps this node's pins of a backup for another while. [`Answer::Done`] answers it.
+    /// Extends the lifetime of a backup's pins on this node. The response is [`LocalQueryResponse::Done`].
     KeepBackup {
-        /// Names the backup.
+        /// The backup id.
         backup: RandomId,
     },
-    /// The status of each of this node's data groups in which something can end, whatever group is asked.
+    /// Returns the status of every data group on this node in which something can expire, regardless of the query's
+    /// group.
     Expiring,
-    /// The items of a lease without their values, in key order.
+    /// Returns the items attached to a lease, in key order and without values.
     LeaseItems {
-        /// Its id.
+        /// The lease id.
         lease: u64,
-        /// From this key on.
+        /// The key to start at.
         from: Bytes,
     },
-    /// The revision at which the group has reached level 4, if it has.
+    /// Returns the revision at which the group reached level 4, if it has.
     PartitionLevelSince,
 }
 
-/// A place in the sequence of all changes, which are in the order of their revisions, then of their keys.
+/// A position in the sequence of changes, which is ordered by revision and then by key.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Position {
     /// The revision.
     pub revision: Revision,
-    /// The place is behind this key's change; `None`: behind the whole revision.
+    /// The position is just after this key's change, or after the entire revision if this is `None`.
     pub key: Option<Bytes>,
 }
 
 impl Position {
-    /// The place behind a whole revision.
+    /// Returns the position after all changes of `revision`.
     pub fn after(revision: Revision) -> Position {
         Position { revision, key: None }
     }
 
-    /// The last revision that lies before it as a whole.
+    /// Returns the last revision that is entirely before this position.
     pub fn whole(&self) -> Revision {
         Revision(self.revision.0.saturating_sub(self.key.is_some().into()))
     }
 
-    /// Whether a change comes after it.
+    /// Returns whether this position precedes the change to `key` at `revision`.
     pub fn is_before(&self, revision: Revision, key: &[u8]) -> bool {
         let is_rest = revision == self.revision && self.key.as_ref().is_some_and(|own| key > own);
         revision > self.revision || is_rest
     }
 }
 
-/// Which changes of its keys a watch is for.
+/// Restricts a watch to one type of change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Only {
     /// Puts.
     Puts,
-    /// Deletions, those by expiry too.
+    /// Deletions, including those caused by expiry.
     Deletions,
-    /// What an expiry has done.
+    /// Changes caused by expiry.
     Expired,
 }
 
-/// The changes that somebody wants to know of.
+/// Selects changes by key range and type.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Filter {
-    /// Start and end of each range, ascending and without overlap. An empty end is that of the key space.
+    /// Sorted, non-overlapping `(start, end)` ranges. An empty end means no upper bound.
     ranges: Vec<(Bytes, Bytes)>,
     only: Option<Only>,
 }
 
 impl Filter {
-    /// For these ranges, which may overlap or be empty.
+    /// Creates a filter for the given ranges, which may overlap or be empty.
     pub fn new(mut given: Vec<(Bytes, Bytes)>, only: Option<Only>) -> Filter {
         given.retain(|(start, end)| end.is_empty() || start < end);
         given.sort_unstable();
@@ -150,23 +154,23 @@ impl Filter {
         Filter { ranges, only }
     }
 
-    /// Its part in a range; `None`: it has no key there.
+    /// Restricts the filter to `range`. Returns `None` if the two do not intersect.
     pub fn within(&self, range: &super::log::KeyRange) -> Option<Filter> {
         let ranges: Vec<_> = self.ranges.iter().filter_map(|(start, end)| range.clip(start, end)).collect();
         (!ranges.is_empty()).then_some(Filter { ranges, only: self.only })
     }
 
-    /// Every change.
+    /// Returns a filter that matches every change.
     pub fn all() -> Filter {
         Filter::new(vec![(Bytes::new(), Bytes::new())], None)
     }
 
-    /// Start and end of its ranges, ascending.
+    /// Returns the `(start, end)` ranges in ascending order.
     pub fn ranges(&self) -> &[(Bytes, Bytes)] {
         &self.ranges
     }
 
-    /// Whether a change of this key and kind is wanted.
+    /// Returns whether a change with this key and kind matches the filter.
     pub fn matches(&self, key: &[u8], kind: ChangeKind) -> bool {
         let is_kind = match self.only {
             None => true,
@@ -179,172 +183,173 @@ impl Filter {
     }
 }
 
-/// How much is told of each change.
+/// The amount of detail to return for each change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Detail {
-    /// Revision, key and kind, for which no version is read.
+    /// Only the revision, key and kind, which does not require reading any version.
     Index,
-    /// The items, too.
+    /// The items in addition to the revision, key and kind.
     Items {
-        /// With their values.
+        /// Whether to include values.
         values: bool,
-        /// Also the one before each change.
+        /// Whether to include the item as it was before each change.
         previous: bool,
     },
 }
 
-/// See [`Question::Changes`].
+/// The parameters of [`LocalQueryKind::Changes`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ChangesQuestion {
-    /// The changes behind this place.
+    /// Only changes after this position are returned.
     pub after: Position,
-    /// Up to this revision, which is included.
+    /// The last revision to include.
     pub until: Revision,
-    /// Which of them.
+    /// Selects the changes to return.
     pub filter: Filter,
-    /// How much of each.
+    /// The amount of detail to return for each change.
     pub detail: Detail,
-    /// With so many bytes the page ends after the revision at hand.
+    /// Once the page reaches this size, it ends after the current revision.
     pub enough_bytes: u32,
 }
 
-/// What a change has done to its key.
+/// The effect of a change on its key.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ChangeKind {
-    /// The key was deleted; else it was written.
+    /// Whether the key was deleted rather than written.
     pub is_deletion: bool,
-    /// The end of a TTL or of a lease that nobody has renewed made the change.
+    /// Whether the expiry of a TTL or an unrenewed lease caused the change.
     pub is_expiry: bool,
 }
 
-/// The change of one key.
+/// A change to one key.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Change {
-    /// Its revision.
+    /// The revision of the change.
     pub revision: Revision,
     /// The key.
     pub key: Bytes,
-    /// What was done.
+    /// The effect on the key.
     pub kind: ChangeKind,
-    /// The user who did it; empty: none is known.
+    /// The user who made the change, or empty if unknown.
     pub by: String,
-    /// What a put has written, if that was asked for.
+    /// The item that a put wrote, if requested.
     pub item: Option<Item>,
-    /// What the key held before, if that was asked for.
+    /// The item before the change, if requested.
     pub previous: Option<Item>,
 }
 
 impl Change {
-    /// About how many bytes it takes, in a message or in memory.
+    /// Returns the approximate size in bytes, in a message or in memory.
     pub fn bytes(&self) -> usize {
-        /// The numbers of a change and of its items.
+        /// Space for the numeric fields of a change and its items.
         const NUMBERS: usize = 96;
         let items = self.item.iter().chain(&self.previous);
         NUMBERS + self.key.len() + self.by.len() + items.map(Item::bytes).sum::<usize>()
     }
 }
 
-/// Some changes in a row.
+/// A page of consecutive changes.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ChangesPage {
-    /// In order.
+    /// The changes, ordered by revision and then by key.
     pub changes: Vec<Change>,
-    /// No other change up to here is wanted. If that is within a revision, another one of it follows.
+    /// The position up to which all matching changes have been returned. If it is inside a revision, another change of
+    /// that revision follows.
     pub upto: Position,
-    /// Whether the only change lacks its previous item, for which there was no room.
+    /// Whether the previous item of the page's only change was omitted because it did not fit.
     pub lacks_previous: bool,
-    /// The applied index that was read at.
+    /// The applied index at the time of the read.
     pub applied_index: u64,
-    /// The replica's clock then.
+    /// The replica's revision clock at the time of the read.
     pub newest: Revision,
-    /// Names the replica's last rebuild; `None`: there was none.
+    /// Identifies the replica's most recent rebuild, if any.
     pub rebuild: Option<u64>,
 }
 
-/// See [`Question::Status`].
+/// A replica's progress and pending work, as returned by [`LocalQueryKind::Status`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ReplicaStatus {
-    /// The group's level.
+    /// The group's format level.
     pub level: u32,
     /// The revision of the last command.
     pub revision: Revision,
-    /// The expiry clock then.
+    /// The expiry clock at `revision`.
     pub clock_ms: u64,
-    /// When that clock shows this, something may have to be ended; `None`: nothing can end.
+    /// The expiry clock time at which a key or lease may next be due, or `None` if nothing can expire.
     pub due_ms: Option<u64>,
-    /// How many leases it has.
+    /// Number of leases.
     pub leases: u64,
-    /// Whether a restore is under way.
+    /// Whether a restore is in progress.
     pub is_restoring: bool,
     /// The oldest revision that can be read.
     pub oldest: Revision,
-    /// The prefixes whose history is kept longer, each with how long, and its oldest revision.
+    /// The prefixes with extended history, each with its retention period and oldest revision.
     pub retained: Vec<(Bytes, u64, Revision)>,
 }
 
-/// A lease that lives.
+/// The status of a live lease.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LeaseStatus {
-    /// Its id.
+    /// The lease id.
     pub id: u64,
-    /// What each renewal gives it.
+    /// The TTL that each renewal grants.
     pub ttl_ms: u64,
-    /// It does not end before this time, in milliseconds since 1970.
+    /// The earliest time at which the lease can expire, in Unix milliseconds.
     pub unix_ms: u64,
-    /// The user who has granted it; empty: none is known.
+    /// The user who granted the lease, or empty if unknown.
     pub by: String,
 }
 
-/// The moment that a backup shows.
+/// The point in time that a backup captures.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BackupMoment {
-    /// The pin of the state.
+    /// Identifies the pinned state.
     pub pin: RandomId,
     /// The revision of the last command.
     pub revision: Revision,
-    /// The expiry clock then.
+    /// The expiry clock at `revision`.
     pub clock_ms: u64,
-    /// Bytes of all keys and values.
+    /// Total size of all keys and values, in bytes.
     pub data_bytes: u64,
 }
 
-/// The answer to a [`Question`].
+/// The response to a [`LocalQuery`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Answer {
-    /// See [`Question::Status`].
+    /// The response to [`LocalQueryKind::Status`].
     Status(ReplicaStatus),
-    /// See [`Question::Changes`].
+    /// The response to [`LocalQueryKind::Changes`].
     Changes(ChangesPage),
-    /// See [`Question::Versions`]; with whether there are more.
+    /// The response to [`LocalQueryKind::Versions`], and whether more changes remain.
     Versions(Vec<Change>, bool),
-    /// See [`Question::Leases`].
+    /// The response to [`LocalQueryKind::Leases`].
     Leases(Vec<LeaseStatus>),
-    /// See [`Question::LeaseKeys`]; with whether there are more.
+    /// The response to [`LocalQueryKind::LeaseKeys`], and whether more keys remain.
     LeaseKeys(Vec<Bytes>, bool),
-    /// See [`Question::BeginBackup`] and [`Question::PinBackup`].
+    /// The response to [`LocalQueryKind::BeginBackup`] and [`LocalQueryKind::PinBackup`].
     BeginBackup(BackupMoment),
-    /// See [`Question::Backup`]; with the next cursor, unless they are the last ones.
+    /// The response to [`LocalQueryKind::Backup`], and the next cursor if more records remain.
     Backup(Vec<Record>, Option<Bytes>),
-    /// See [`Question::KeepBackup`].
+    /// The response to [`LocalQueryKind::KeepBackup`].
     Done,
-    /// See [`Question::Expiring`].
+    /// The response to [`LocalQueryKind::Expiring`].
     Expiring(Vec<(GroupId, ReplicaStatus)>),
-    /// See [`Question::LeaseItems`]; with whether there are more.
+    /// The response to [`LocalQueryKind::LeaseItems`], and whether more items remain.
     LeaseItems(Vec<Item>, bool),
-    /// See [`Question::PartitionLevelSince`].
+    /// The response to [`LocalQueryKind::PartitionLevelSince`].
     PartitionLevelSince(Option<Revision>),
 }
 
-/// Why an inquiry has no answer.
+/// An error from a [`LocalQuery`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum InquiryError {
-    /// As of a read.
+    /// An error that an ordinary read can also return.
     #[error(transparent)]
     Read(#[from] ReadError),
-    /// The replica is in quarantine, for this reason.
-    #[error("this node's copy is in quarantine: {0}")]
+    /// The replica is in quarantine for the given reason.
+    #[error("this node's replica is in quarantine: {0}")]
     Quarantined(String),
-    /// The backup's pin is not here, and the records that are next have no history.
-    #[error("this node does not have the moment of the backup")]
+    /// This node does not hold the backup's pin, and the next records cannot be read from history.
+    #[error("the backup's snapshot is not available on this node")]
     PinLost,
 }

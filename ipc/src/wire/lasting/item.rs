@@ -1,4 +1,4 @@
-//! A key with its value, as reads and outcomes carry it.
+//! The key-value item that reads and outcomes return.
 
 use super::expiry::Expiry;
 use crate::wire::{Revision, large};
@@ -8,32 +8,33 @@ use serde::ser::SerializeTuple;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use std::fmt;
 
-/// No key has this version. In its place it says that the version, an expiry and a user follow, so that an item without those has the bytes of release 0.1.0.
+/// A version that no key has, used as a marker that the real version, the expiry and the user follow. An item without
+/// an expiry or user thus keeps the encoding of release 0.1.0.
 const EXTENDED: u64 = 0;
-/// The most fields of an item's encoding.
+/// Maximum number of fields in an encoded item.
 const FIELDS_MAX: usize = 8;
 
-/// A key with its value and history.
+/// A key with its value and version metadata.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Item {
     /// The key.
     pub key: Bytes,
-    /// The value; empty in a keys-only answer.
+    /// The value, which is empty in a keys-only response.
     pub value: Bytes,
     /// Revision that created the key.
     pub create_revision: Revision,
-    /// Revision that last wrote it.
+    /// Revision that last wrote the key.
     pub mod_revision: Revision,
-    /// Number of writes since its creation, from 1.
+    /// Number of writes since the key was created, starting at 1.
     pub version: u64,
-    /// When the key ends; `None`: never. Since level 3.
+    /// The key's expiry, or `None` if it never expires. Since level 3.
     pub expiry: Option<Box<Expiry>>,
-    /// The user who last wrote it; empty: none is known. Since level 3.
+    /// The user who last wrote the key, or empty if unknown. Since level 3.
     pub by: String,
 }
 
 impl Item {
-    /// Bytes of its key, its value, its expiry and its user.
+    /// Returns the combined size of the key, value, expiry and user in bytes.
     pub fn bytes(&self) -> usize {
         self.key.len() + self.value.len() + self.by.len() + self.expiry.as_deref().map_or(0, Expiry::bytes)
     }
@@ -68,7 +69,7 @@ struct Fields;
 
 fn next<'de, T: Deserialize<'de>, A: SeqAccess<'de>>(fields: &mut A) -> Result<T, A::Error> {
     let field = fields.next_element()?;
-    field.ok_or_else(|| de::Error::custom("an item is cut short"))
+    field.ok_or_else(|| de::Error::custom("truncated item"))
 }
 
 impl<'de> Visitor<'de> for Fields {

@@ -1,25 +1,25 @@
-//! What lies in a log and in snapshots, between nodes too.
+//! Log entries and snapshots, as stored on disk and sent between nodes.
 
 use crate::wire::LogPosition;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-/// What an entry of a raft log carries. On disk and between nodes: variants are only added at the end.
+/// The payload of a Raft log entry. It is stored on disk and sent between nodes, so variants may only be appended.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum EntryBody {
     /// A new leader's blank entry.
     Blank,
     /// A stamped command (see [`super::command`]).
     Normal(#[serde(with = "crate::wire::large")] Bytes),
-    /// A membership: bytes that only consensusd understands.
+    /// A membership configuration, which only consensusd decodes.
     Membership(Bytes),
-    /// The end of a block in BFT mode, with its certificate: bytes that only consensusd understands, and that differ from node to node.
-    /// Since level 2.
+    /// The end of a block in BFT mode, with its certificate. Only consensusd decodes the bytes, which differ between
+    /// nodes. Since level 2.
     Block(Bytes),
 }
 
 impl EntryBody {
-    /// Bytes of what it carries.
+    /// Returns the payload size in bytes.
     pub fn payload_bytes(&self) -> usize {
         match self {
             EntryBody::Blank => 0,
@@ -28,42 +28,43 @@ impl EntryBody {
     }
 }
 
-/// One entry of a raft log. On disk and between nodes.
+/// A Raft log entry, as stored on disk and sent between nodes.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LogEntry {
-    /// Its place.
+    /// The entry's term and index.
     pub position: LogPosition,
-    /// What it carries.
+    /// The entry's payload.
     pub body: EntryBody,
 }
 
-/// A part of the key space, `[start, end)`; an empty `end` is the end of the key space.
+/// The key range `[start, end)`. An empty `end` means no upper bound.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct KeyRange {
-    /// First key.
+    /// The inclusive start of the range.
     pub start: Bytes,
-    /// First key beyond; empty: no bound.
+    /// The exclusive end of the range, or empty for no upper bound.
     pub end: Bytes,
-    /// The id of the group that begins at `end`, which changes with each split; 1 for the last one.
+    /// The range epoch, which changes with each split. It is the id of the group that starts at `end`, or 1 for the
+    /// last range.
     pub epoch: u64,
 }
 
 impl KeyRange {
-    /// The whole key space in its first epoch.
+    /// Returns the entire key space at its initial epoch.
     pub fn whole() -> Self {
         KeyRange { start: Bytes::new(), end: Bytes::new(), epoch: 1 }
     }
-    /// Whether all of `[start, end)` lies in the range.
+    /// Returns whether this range contains all of `[start, end)`.
     pub fn covers(&self, start: &[u8], end: &[u8]) -> bool {
         start >= &self.start[..] && (self.end.is_empty() || (!end.is_empty() && end <= &self.end[..]))
     }
 
-    /// Whether all keys with this prefix lie in the range.
+    /// Returns whether this range contains every key that starts with `prefix`.
     pub fn has_prefix(&self, prefix: &[u8]) -> bool {
         self.contains(prefix) && (self.end.is_empty() || !self.end.starts_with(prefix))
     }
 
-    /// The part of `[start, end)` that lies in the range; `None`: no key does.
+    /// Returns the intersection with `[start, end)`, or `None` if it is empty.
     pub fn clip(&self, start: &Bytes, end: &Bytes) -> Option<(Bytes, Bytes)> {
         let start = start.max(&self.start);
         let end = match (end.is_empty(), self.end.is_empty()) {
@@ -74,35 +75,35 @@ impl KeyRange {
         (end.is_empty() || start < end).then(|| (start.clone(), end.clone()))
     }
 
-    /// Whether `key` lies in the range.
+    /// Returns whether this range contains `key`.
     pub fn contains(&self, key: &[u8]) -> bool {
         key >= &self.start[..] && (self.end.is_empty() || key < &self.end[..])
     }
 }
 
-/// A named record of the node, kept by storaged for consensusd.
+/// A named, node-local record that storaged persists for consensusd.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeRecord {
-    /// Its name, for example `identity` or `formation`.
+    /// The record's name, such as `identity` or `formation`.
     pub name: String,
-    /// Its bytes, which only consensusd understands.
+    /// The record's content, which only consensusd decodes.
     pub value: Bytes,
 }
 
-/// What a snapshot holds.
+/// The metadata of a snapshot.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SnapshotMeta {
-    /// Last applied entry; `None`: nothing was.
+    /// The last applied entry, if any.
     pub last_applied: Option<LogPosition>,
-    /// The membership in force: where its entry stands, and its bytes.
+    /// The log position and encoding of the effective membership.
     pub membership: Option<(LogPosition, Bytes)>,
 }
 
-/// A run of a snapshot's raw tree entries, in key order. Between nodes.
+/// Consecutive raw LSM tree entries of a snapshot, in key order. Chunks are sent between nodes.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SnapshotChunk {
     /// Raw keys and values of the tree.
     pub entries: Vec<(Bytes, Bytes)>,
-    /// Cursor of the next chunk; `None`: this was the last.
+    /// The cursor for the next chunk, or `None` if this is the last chunk.
     pub next: Option<Bytes>,
 }

@@ -1,73 +1,76 @@
-//! Requests that change the members, which gateways forward to the node that leads the cluster. Sent between nodes since release 0.2.
+//! Membership and other cluster-wide requests, which gateways forward to the coordinator. They have been sent between
+//! nodes since release 0.2.
 
 use serde::{Deserialize, Serialize};
 use std::fmt;
 
-/// A request with who asks.
+/// A membership request and its caller.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MembersRequest {
-    /// Who asks, and from where, for people.
+    /// A human-readable description of the caller and its origin.
     pub by: String,
-    /// How long it may wait for a node that is to be added, in milliseconds. Who asks is gone later.
+    /// Maximum time to wait for a node that is being added, in milliseconds. The caller gives up after this time.
     pub wait_ms: u32,
-    /// What is asked.
+    /// The requested operation.
     pub action: MembersAction,
 }
 
-/// What is asked.
+/// The operation of a [`MembersRequest`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum MembersAction {
-    /// All changes that are under way.
+    /// Lists all changes in progress.
     Jobs,
     /// Adds a node.
     Add {
-        /// `HOST:PORT` for peers.
+        /// The node's peer address (`HOST:PORT`).
         addr: String,
-        /// Name of the member whose place it takes; empty: nobody's.
+        /// Name of the member to replace, or empty if there is none.
         replaces: String,
-        /// Whether it never votes.
+        /// Whether the node is a permanent non-voter.
         reads_only: bool,
     },
     /// Removes a member.
     Remove {
-        /// Its name.
+        /// The node name.
         name: String,
-        /// Whether it is known to be gone for good.
+        /// Whether the node is known to be permanently lost.
         force: bool,
     },
-    /// Takes back what is under way with a node.
+    /// Cancels the change that is in progress for a node.
     Cancel {
-        /// Its name.
+        /// The node name.
         name: String,
     },
-    /// Raises the level of the logs to the highest one that all members know.
+    /// Raises the format level to the highest one that all members support.
     Finalize,
-    /// Keeps the text of a licence, to be shown.
+    /// Stores a licence for display.
     InstallLicence {
-        /// As the gateway has checked it.
+        /// The licence text, already validated by the gateway.
         text: String,
     },
-    /// Guards the keys that begin with a prefix. Only in BFT mode, where nothing is forwarded.
+    /// Requires signed writes for the keys under a prefix. This is used only in BFT mode, where requests are never
+    /// forwarded.
     Guard {
         /// The prefix.
         prefix: Vec<u8>,
-        /// Ed25519 keys of which one has to sign each write there; none: the guard ends.
+        /// The Ed25519 public keys, one of which must sign each write. An empty list removes the guard.
         keys: Vec<[u8; 32]>,
     },
-    /// Replaces the users and their rights. Since level 3.
+    /// Replaces the users and their permissions. Since level 3.
     SetPolicy {
-        /// SHA-256 of the policy that this one was made from. If that is no longer in force, it is refused.
+        /// The SHA-256 hash of the policy that this one is based on. The request is rejected if that policy is no
+        /// longer current.
         replaces: [u8; 32],
-        /// As the gateway has encoded it.
+        /// The new policy, encoded by the gateway.
         policy: Vec<u8>,
-        /// What is changed, for people.
+        /// A human-readable description of the change.
         what: String,
     },
     /// Splits or moves a partition. Since level 4.
     Partition(super::partition::PartitionAction),
 }
 
-/// What it does, for people, and without secrets.
+/// Describes the action without revealing secrets. The text is stored in audit events.
 impl fmt::Display for MembersAction {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
@@ -93,83 +96,84 @@ impl fmt::Display for MembersAction {
     }
 }
 
-/// The row with the users and their rights (docs/formats/rows.md).
+/// The key of the metadata record that holds the users and their permissions (docs/formats/rows.md).
 pub const POLICY_ROW: &str = "auth";
-/// The beginning of the rows that are an [`Act`].
+/// The key prefix of the metadata records that hold an [`AuditRecord`].
 pub const ACT_ROWS: &str = "act/";
 
-/// What an operator has done to the rows. It is written in the same transaction.
+/// The audit event for an operator's change to the cluster metadata. It is written in the same transaction as the
+/// change.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Act {
-    /// [`MembersRequest::by`]
+    /// The caller, from [`MembersRequest::by`].
     pub by: String,
-    /// The action, for people.
+    /// A human-readable description of the action.
     pub what: String,
 }
 
-/// The changes that are under way, or those that a request has begun.
+/// The jobs in progress, or the jobs that a request started.
 pub type MembersReply = Result<Vec<Job>, MembersError>;
 
-/// A change of the members.
+/// A membership change in progress.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Job {
-    /// What it does.
+    /// The type of change.
     pub kind: JobKind,
-    /// Id of the node, never used again; 0: it concerns all.
+    /// The node's id, which is never reused, or 0 for a cluster-wide job.
     pub node: u64,
     /// Name of the node.
     pub name: String,
-    /// `ip:port` for peers.
+    /// The node's peer address (`ip:port`).
     pub addr: String,
-    /// What it waits for; empty: it goes on.
+    /// The condition that the job is waiting for, or empty if it is making progress.
     pub waits_for: String,
-    /// Bytes of the data that the node has got.
+    /// Number of bytes that the node has received.
     pub done_bytes: u64,
-    /// Bytes of the data that it needs, about.
+    /// Approximate number of bytes that the node needs in total.
     pub total_bytes: u64,
 }
 
-/// What a job does.
+/// The type of a [`Job`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum JobKind {
-    /// A node joins.
+    /// Adds a node.
     Add,
-    /// A node leaves.
+    /// Removes a node.
     Remove,
-    /// The level of the logs is raised.
+    /// Raises the format level.
     Finalize,
 }
 
-/// Why a request is refused. Nothing was changed.
+/// The rejection of a [`MembersRequest`]. Nothing was changed.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MembersError {
-    /// What kind of refusal it is.
+    /// The error category.
     pub kind: RefusalKind,
-    /// What, and why.
+    /// A description of the problem and its cause.
     pub message: String,
-    /// The way out.
+    /// The action that the operator should take.
     pub remedy: String,
 }
 
-/// Kinds of refusals.
+/// The category of a [`MembersError`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum RefusalKind {
-    /// This node does not lead the cluster: another one has to be asked.
+    /// This node is not the coordinator. Retry on another node.
     NotLeader,
     /// There is no such node.
     NotFound,
-    /// The state of the cluster or of the node forbids it.
+    /// The state of the cluster or node does not allow the operation.
     Precondition,
-    /// It would leave no quorum, or there is none.
+    /// The cluster has no quorum, or the operation would leave it without one.
     NoQuorum,
-    /// It may be possible in a moment.
+    /// The operation may succeed if retried shortly.
     NotReady,
-    /// The node that is to be added is a member.
+    /// The node to add is already a member.
     IsMember,
 }
 
 impl MembersError {
-    /// A refusal.
+    /// Creates an error with a message and a remedy.
     pub fn new(kind: RefusalKind, message: impl Into<String>, remedy: impl Into<String>) -> MembersError {
         MembersError { kind, message: message.into(), remedy: remedy.into() }
     }

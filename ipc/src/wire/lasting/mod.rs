@@ -1,7 +1,8 @@
-//! Messages and records that last: on disk, or between nodes of different versions.
+//! Stable formats: messages and records that are stored on disk or exchanged between nodes of different versions.
 //!
-//! Variants are only added at the end, behind a version or a level; structs never change. Each has a test of its bytes. What is not here is
-//! between daemons of one executable, and may change freely. consensusd has more of them in its `messages`, gatewayd in `peer/frame.rs`.
+//! Structs never change. Enum variants may only be appended, gated on a release or format level. Each type has a test
+//! of its exact bytes. Messages outside this module pass only between daemons of the same executable and may change
+//! freely. consensusd defines further stable formats in `messages`, and gatewayd in `peer::frame`.
 
 pub mod bft;
 pub mod command;

@@ -1,62 +1,63 @@
-//! Partitions: the command that splits one, and what operators ask of them. Since level 4.
+//! The split command and the operator actions for partitions. Since level 4.
 
 use crate::wire::GroupId;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use std::fmt;
 
-/// The most partitions of a cluster.
+/// Maximum number of partitions in a cluster.
 pub const PARTITIONS_MAX: usize = 1_024;
-/// Bytes of the longest key at which a partition begins: every node keeps all of them.
+/// Maximum size of a partition boundary key, in bytes. Every node stores all boundaries.
 pub const BORDER_BYTES_MAX: usize = 256;
 
-/// Gives the keys from `at` on to a new group, the child.
+/// Moves the keys at and above `at` to a new child group.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Split {
     /// The child's first key.
     pub at: Bytes,
-    /// The child. Each one is decided once, and later ones have larger ids.
+    /// The child group. Each child is accepted or rejected only once, and later children have larger ids.
     pub child: GroupId,
-    /// The child's first membership: bytes that only consensusd understands. Empty after a recovery: the child exists, and the parent has missed the split.
+    /// The child's initial membership, which only consensusd decodes. It is empty after a recovery in which the child
+    /// exists but the parent missed the split.
     pub members: Bytes,
 }
 
-/// Why a group has refused a [`Split`].
+/// The reason why a group rejected a [`Split`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum SplitRefusal {
-    /// The key is not within its range.
+    /// The split key is outside the group's range.
     Outside,
-    /// A restore is under way.
+    /// A restore is in progress.
     Restoring,
-    /// The end of a key on one side would write a key on the other.
+    /// The expiry of a key on one side of the boundary would write a key on the other side.
     OnExpiry,
 }
 
-/// What an operator asks of the partitions.
+/// An operator's request to change the partitions.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum PartitionAction {
-    /// Makes a key the first one of a new partition.
+    /// Splits a partition at a key.
     Split {
-        /// The key.
+        /// The first key of the new partition.
         at: Bytes,
     },
-    /// Moves a replica to another node, and keeps the planner from moving the partition for balance.
+    /// Moves a replica to another node and excludes the partition from automatic rebalancing.
     Move {
         /// The partition.
         group: GroupId,
-        /// Name of the node that has the replica.
+        /// Name of the source node.
         from: String,
-        /// Name of the node that gets it.
+        /// Name of the destination node.
         to: String,
     },
-    /// Names the preferred leader.
+    /// Sets the preferred leader.
     Lead {
         /// The partition.
         group: GroupId,
         /// Name of the node.
         node: String,
     },
-    /// Leaves replicas and leader to the planner again.
+    /// Returns control of replica and leader placement to the planner.
     Unpin {
         /// The partition.
         group: GroupId,

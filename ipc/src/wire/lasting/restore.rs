@@ -1,45 +1,45 @@
-//! What a backup holds, and the steps by which it comes back through the log. Since level 3.
+//! Backup records, and the steps that restore them through the log. Since level 3.
 
 use super::item::Item;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-/// One thing in a backup. Times are what was left when it was taken.
+/// A record in a backup. Expiry times are relative to the time of the backup.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Record {
-    /// A key. The `due_ms` of its expiry counts from the backup on.
+    /// A key. The `due_ms` of its expiry is relative to the time of the backup.
     Item(Item),
-    /// A lease, before all keys.
+    /// A lease. Leases precede all keys.
     Lease {
-        /// Its id.
+        /// The lease id.
         id: u64,
-        /// What each renewal gives it.
+        /// The TTL that each renewal grants.
         ttl_ms: u64,
-        /// What was left of that.
+        /// The remaining TTL at the time of the backup.
         left_ms: u64,
-        /// The user who has granted it; empty: none is known.
+        /// The user who granted the lease, or empty if unknown.
         by: String,
     },
-    /// A client's idempotency key, so that a repeat stays one.
+    /// A client's idempotency key, so that retries are still deduplicated after a restore.
     IdempotencyKey {
-        /// The client's text.
+        /// The client-supplied key.
         key: String,
-        /// Of its request.
+        /// The fingerprint of the original request.
         fingerprint: u128,
         /// The encoded outcome.
         outcome: Bytes,
     },
-    /// A prefix whose history is kept longer.
+    /// A prefix with extended history retention.
     Retention {
         /// The prefix.
         prefix: Bytes,
-        /// For how long.
+        /// The retention period.
         history_ms: u64,
     },
 }
 
 impl Record {
-    /// Bytes of its keys and values.
+    /// Returns the size of the record's keys and values in bytes.
     pub fn bytes(&self) -> usize {
         match self {
             Record::Item(item) => item.bytes(),
@@ -50,17 +50,18 @@ impl Record {
     }
 }
 
-/// A step of a restore. Each may be repeated. The first one begins the restore, in a group that was never written to.
+/// An idempotent step of a restore. The first step starts the restore and requires a group that has never been written
+/// to.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RestoreStep {
-    /// Names the backup.
+    /// The backup id.
     pub backup: u128,
-    /// The group's revisions go on above this time, in milliseconds since 1970: the old cluster has given out none that is later.
+    /// An upper bound on the old cluster's revisions, in Unix milliseconds. The group's revisions continue above it.
     pub above_unix_ms: u64,
-    /// How many records of the backup come before these.
+    /// The index within the backup of this step's first record.
     pub first: u64,
-    /// The next records; those that are there already are passed over.
+    /// The next records. Any that have already been restored are skipped.
     pub records: Vec<Record>,
-    /// Whether the backup ends with them.
+    /// Whether these are the last records of the backup.
     pub is_last: bool,
 }

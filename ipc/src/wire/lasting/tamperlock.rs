@@ -1,58 +1,59 @@
-//! What replicas store and tell each other of their chains (docs/formats/tamperlock.md). Since level 2.
+//! The chain data that replicas store and exchange (docs/formats/tamperlock.md). Since level 2.
 
 use crate::wire::{NodeId, Revision};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use std::fmt;
 
-/// The level from which on a group has a chain. The entry that raises it is the first leaf.
+/// The format level from which a group has a chain. The entry that raises the group to this level is the first leaf.
 pub const CHAIN_LEVEL: u32 = 2;
 
 /// A SHA-256 hash.
 pub type Hash = [u8; 32];
 
-/// The root of a chain at some size. Of a seal: the root of the state when the chain had that size.
+/// The root of a chain at a given size. For a seal, it is the root of the state when the chain had that size.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Head {
     /// The number of leaves.
     pub size: u64,
-    /// The root.
+    /// The root hash.
     pub root: Hash,
 }
 
-/// A head with a node's signature of its checkpoint.
+/// A head with one node's signature over its checkpoint.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SignedHead {
-    /// What is signed.
+    /// The signed head.
     pub head: Head,
-    /// Ed25519.
+    /// The Ed25519 signature.
     pub signature: Bytes,
 }
 
-/// Where a seal stands in its chain.
+/// The position of a seal in its chain.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SealMark {
-    /// The size of the chain with the seal's leaf.
+    /// The size of the chain, including the seal's leaf.
     pub size: u64,
-    /// The seal's revision, which tells its time.
+    /// The seal's revision, which encodes its time.
     pub revision: Revision,
-    /// `size` of the seal before it; 0: there is none.
+    /// The `size` of the previous seal, or 0 if there is none.
     pub previous: u64,
 }
 
-/// Where replicas differ.
+/// The point at which replicas diverge.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Difference {
-    /// In what an entry did.
+    /// The replicas disagree on the effect of a log entry.
     Chain {
         /// The first leaf that differs.
         leaf: u64,
-        /// The index of its entry in the log.
+        /// The log index of the leaf's entry.
         index: u64,
-        /// Its revision. `None`: it is this leaf or a later one, since leaves are pruned or the replica does not answer.
+        /// The leaf's revision. This is `None` if leaves were pruned or the replica did not respond, in which case the
+        /// divergence may also be at a later leaf.
         revision: Option<Revision>,
     },
-    /// In their states at a seal.
+    /// The replicas' states differ at a seal.
     Seal(SealMark),
 }
 
@@ -60,10 +61,10 @@ impl fmt::Display for Difference {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Difference::Chain { leaf, index, revision: Some(revision) } => {
-                write!(f, "from the write of revision {revision} on (leaf {leaf}, log entry {index})")
+                write!(f, "starting at revision {revision} (leaf {leaf}, log entry {index})")
             }
             Difference::Chain { leaf, index, .. } => {
-                write!(f, "from leaf {leaf} (log entry {index}) or a later one on")
+                write!(f, "starting at or after leaf {leaf} (log entry {index})")
             }
             Difference::Seal(seal) => {
                 write!(f, "in the data at the seal of revision {}", seal.revision)
@@ -72,19 +73,19 @@ impl fmt::Display for Difference {
     }
 }
 
-/// Why a replica is in quarantine.
+/// The reason why a replica is in quarantine.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum QuarantineCause {
-    /// Its files are not what it wrote. The text names the file.
+    /// The replica's files are corrupt. The message names the file.
     Damaged(String),
-    /// A majority agrees on something else.
+    /// The replica diverges from the majority.
     Outvoted(Difference),
-    /// An operator has asked for a rebuild.
+    /// An operator requested a rebuild.
     Ordered,
 }
 
 impl QuarantineCause {
-    /// Where the replica differs from the majority, if that is the cause.
+    /// Returns the point at which the replica diverges from the majority, if that is the cause.
     pub fn difference(&self) -> Option<Difference> {
         match self {
             QuarantineCause::Outvoted(difference) => Some(*difference),
@@ -98,7 +99,7 @@ impl fmt::Display for QuarantineCause {
         match self {
             QuarantineCause::Damaged(what) => write!(f, "its files are damaged: {what}"),
             QuarantineCause::Outvoted(at) => write!(f, "it differs from the majority {at}"),
-            QuarantineCause::Ordered => write!(f, "an operator has asked for a rebuild"),
+            QuarantineCause::Ordered => write!(f, "an operator requested a rebuild"),
         }
     }
 }
@@ -106,85 +107,88 @@ impl fmt::Display for QuarantineCause {
 /// An operator's order to rebuild a replica.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RebuildOrder {
-    /// The node whose copy the operator trusts. `None`: one of a majority that agrees.
+    /// The node whose replica the operator trusts, or `None` to use a node from an agreeing majority.
     pub from: Option<NodeId>,
 }
 
-/// A replica in quarantine applies nothing, serves no read and sends no snapshot. It still votes, and stores the log.
+/// The quarantine of a replica. A quarantined replica does not apply entries, serve reads or send snapshots. It still
+/// votes and stores the log.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Quarantine {
-    /// Why.
+    /// The reason for the quarantine.
     pub cause: QuarantineCause,
-    /// Since when, by its own wall clock.
+    /// The start of the quarantine, by the node's wall clock.
     pub since_unix_ms: u64,
-    /// Set once an operator has asked for a rebuild.
+    /// The operator's rebuild order, if one was given.
     pub order: Option<RebuildOrder>,
 }
 
-/// The last rebuild of a replica.
+/// A record of a replica's most recent rebuild.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Rebuilt {
-    /// The quarantine that it ended.
+    /// The quarantine that the rebuild resolved.
     pub quarantine: Quarantine,
-    /// When, by the node's own wall clock.
+    /// The time of the rebuild, by the node's wall clock.
     pub unix_ms: u64,
-    /// Whose copy it got. `None`: the leader's, as a snapshot.
+    /// The source node, or `None` if the state came from a snapshot sent by the leader.
     pub from: Option<NodeId>,
-    /// The old files are kept in the data directory's `state/suspect-N`, with this number.
+    /// The `N` in `state/suspect-N`, the folder in the data directory that holds the old files.
     pub suspect: u64,
 }
 
-/// How far a replica's state is to be trusted. It is the replica's own, and kept in the manifest.
+/// Describes how far a replica's state can be trusted. It is local to the replica and stored in the manifest.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Standing {
-    /// Whether the group has other replicas to rebuild this one from. Without them damage ends the node.
+    /// Whether the group has other replicas to rebuild from. If it has none, corruption makes the node exit.
     pub has_peers: bool,
-    /// Whether the state came from another node, and no seal has confirmed it since: then it outvotes nobody (TL-3).
+    /// Whether the state came from another node and no seal has confirmed it yet. Such a replica does not count towards
+    /// outvoting another (TL-3).
     pub is_unconfirmed: bool,
     /// The version of the executable that applies entries.
     pub version: String,
-    /// The size of the chain when that version began to.
+    /// The size of the chain when `version` started applying entries.
     pub version_since: u64,
-    /// The last seal that it has computed.
+    /// The last seal that the replica computed.
     pub seal: Option<Head>,
-    /// `None`: it serves.
+    /// The current quarantine, or `None` if the replica is serving.
     pub quarantine: Option<Quarantine>,
-    /// `None`: it was never rebuilt.
+    /// The most recent rebuild, if any.
     pub rebuilt: Option<Rebuilt>,
 }
 
-/// What an operator asks of a replica.
+/// An operator's instruction to a replica.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Order {
-    /// Go into quarantine, and get a new copy.
+    /// Quarantines the replica and rebuilds it from another one.
     Rebuild(RebuildOrder),
-    /// Leave the quarantine with the state as it is.
+    /// Releases the replica from quarantine with its state unchanged.
     Release,
 }
 
-/// What a replica in quarantine does about it.
+/// The repair progress of a quarantined replica.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Healing {
-    /// It gets a copy.
+    /// The replica is receiving a snapshot.
     Copying {
-        /// From whom.
+        /// The source node.
         from: NodeId,
-        /// Received so far.
+        /// Number of bytes received so far.
         bytes: u64,
     },
-    /// It goes on by itself when this has passed: a text without a full stop.
+    /// The repair resumes automatically once the given condition clears. The text has no final full stop.
     Waiting(String),
-    /// It waits for an operator, for this reason: a text without a full stop.
+    /// The repair needs an operator for the given reason. The text has no final full stop.
     NeedsOperator(String),
 }
 
-/// Replicas that serve, and differ.
+/// A divergence between replicas that are still serving.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Mismatch {
-    /// Where.
+    /// The point at which replicas diverge.
     pub difference: Difference,
-    /// Those that differ from the majority, and go into quarantine within seconds. Without a majority: all that were compared.
+    /// The nodes that differ from the majority, which enter quarantine within seconds. Without a majority, this lists
+    /// all compared nodes.
     pub nodes: Vec<NodeId>,
-    /// `false`: nobody is touched, and an operator has to decide.
+    /// Whether a majority agrees. If not, no replica is quarantined and an operator must decide.
     pub has_majority: bool,
 }

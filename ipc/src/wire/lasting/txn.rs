@@ -1,4 +1,4 @@
-//! Transactions: their comparisons, operations and results. [`super::command`] carries and exports them.
+//! Transactions with their comparisons, operations and results. [`super::command`] re-exports these types.
 
 use super::command::Item;
 use super::expiry::{Life, OnExpiry};
@@ -8,14 +8,15 @@ use crate::wire::Revision;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-/// A transaction: if all comparisons hold, `success`, else `failure`; in order, a later operation sees the earlier ones.
+/// A transaction, which runs `success` if all comparisons hold and `failure` otherwise. Operations run in order, and
+/// each sees the effects of the earlier ones.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Txn {
     /// Comparisons, all of which must hold.
     pub compare: Vec<Compare>,
-    /// Operations when they hold.
+    /// The operations to run if all comparisons hold.
     pub success: Vec<Op>,
-    /// Operations when one does not.
+    /// The operations to run if any comparison fails.
     pub failure: Vec<Op>,
 }
 
@@ -24,22 +25,23 @@ pub struct Txn {
 pub struct Compare {
     /// The key.
     pub key: Bytes,
-    /// What is compared, with the constant.
+    /// The attribute to compare, and the constant.
     pub target: CompareTarget,
-    /// How.
+    /// The comparison operator.
     pub op: CompareOp,
 }
 
-/// The left side of a comparison and its constant. An absent key has version and revisions 0; a comparison of its value is false.
+/// The attribute of a key to compare, and the constant to compare it with. An absent key has version 0 and revisions 0,
+/// and a comparison of its value is false.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum CompareTarget {
-    /// The value, bytewise.
+    /// The value, compared bytewise.
     Value(Bytes),
     /// Number of writes since the key was created.
     Version(u64),
-    /// Revision of its creation.
+    /// The revision that created the key.
     CreateRevision(u64),
-    /// Revision of its last write.
+    /// The revision that last wrote the key.
     ModRevision(u64),
 }
 
@@ -54,7 +56,7 @@ pub enum CompareOp {
     Less,
     /// `>`
     Greater,
-    /// `==`, or the key is absent. Since level 3, like the next ones.
+    /// `==`, or the key is absent. This and all later variants require level 3.
     EqualOrAbsent,
     /// `!=`, or the key is absent.
     NotEqualOrAbsent,
@@ -65,23 +67,23 @@ pub enum CompareOp {
 }
 
 impl CompareOp {
-    /// Whether the comparison holds for an absent key, whatever the constant.
+    /// Returns whether the comparison holds for an absent key regardless of the constant.
     pub fn admits_absent(self) -> bool {
         use CompareOp::{Equal, Greater, Less, NotEqual};
         !matches!(self, Equal | NotEqual | Less | Greater)
     }
 }
 
-/// The order of a range's keys. Keys of one revision are in key order.
+/// The sort order of a range. Keys with the same revision are sorted by key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Order {
-    /// By key.
+    /// By key, ascending.
     Key,
-    /// By key, the last one first.
+    /// By key, descending.
     KeyDescending,
-    /// By the revision of the last write, the newest first.
+    /// By modification revision, newest first.
     Newest,
-    /// By the revision of the creation, the oldest first.
+    /// By creation revision, oldest first.
     Oldest,
 }
 
@@ -96,7 +98,7 @@ pub enum Op {
         #[serde(with = "crate::wire::large")]
         value: Bytes,
     },
-    /// Deletes a key; deleting an absent one is no write.
+    /// Deletes a key. Deleting an absent key does not count as a write.
     Delete {
         /// The key.
         key: Bytes,
@@ -108,120 +110,123 @@ pub enum Op {
     },
     /// Reads a range.
     Range {
-        /// First key.
+        /// The inclusive start of the range.
         start: Bytes,
-        /// First key beyond; empty: to the end of the key space.
+        /// The exclusive end of the range, or empty for no upper bound.
         end: Bytes,
-        /// At most so many items.
+        /// Maximum number of items to return.
         limit: u32,
     },
-    /// Writes a key that ends. Since level 3, like all that follow.
+    /// Writes a key with a TTL or lease. This and all later variants require at least level 3.
     PutExpiring {
         /// The key.
         key: Bytes,
         /// The value.
         #[serde(with = "crate::wire::large")]
         value: Bytes,
-        /// When it ends.
+        /// The key's TTL or lease.
         life: Life,
-        /// What is written then.
+        /// The put to execute when the key expires.
         on_expiry: Option<Box<OnExpiry>>,
     },
-    /// Reads a range in an order.
+    /// Reads a range in the given order.
     Sorted {
-        /// First key.
+        /// The inclusive start of the range.
         start: Bytes,
-        /// First key beyond; empty: to the end of the key space.
+        /// The exclusive end of the range, or empty for no upper bound.
         end: Bytes,
-        /// At most so many items.
+        /// Maximum number of items to return.
         limit: u32,
-        /// Which come first.
+        /// The sort order.
         order: Order,
     },
-    /// Counts the keys of a range.
+    /// Counts the keys in a range.
     Count {
-        /// First key.
+        /// The inclusive start of the range.
         start: Bytes,
-        /// First key beyond; empty: to the end of the key space.
+        /// The exclusive end of the range, or empty for no upper bound.
         end: Bytes,
     },
-    /// Deletes the keys of a range, but for those that a later operation writes.
+    /// Deletes the keys in a range, except those that a later operation writes.
     DeleteRange {
-        /// First key.
+        /// The inclusive start of the range.
         start: Bytes,
-        /// First key beyond; empty: to the end of the key space.
+        /// The exclusive end of the range, or empty for no upper bound.
         end: Bytes,
-        /// Whether it may stop when an entry has deleted as much as it may. Else the transaction is invalid then.
+        /// Whether the deletion may stop at the per-entry limit. Otherwise, exceeding the limit makes the transaction
+        /// invalid.
         in_parts: bool,
     },
     /// Reads the first key of a range, and deletes or moves it.
     Take(Box<Take>),
-    /// Makes a lease, whose id is the entry's revision. Alone in its transaction, like all that follow.
+    /// Creates a lease whose id is the entry's revision. This and each later variant must be the only operation in its
+    /// transaction.
     Grant {
-        /// It ends so long after its last renewal.
+        /// The time after the last renewal at which the lease expires.
         ttl_ms: u64,
     },
-    /// Gives leases their whole TTL again.
+    /// Resets leases to their full TTL.
     Renew {
-        /// Their ids.
+        /// The lease ids.
         leases: Vec<u64>,
     },
-    /// Ends a lease with its keys.
+    /// Revokes a lease and removes its keys.
     Revoke {
-        /// Its id.
+        /// The lease id.
         lease: u64,
     },
-    /// Ends the keys and leases that are due. Too early it only logs time.
+    /// Expires the keys and leases that are due. If none are, it only advances logged time.
     EndDue,
-    /// Keeps the history of a prefix for longer than that of other keys.
+    /// Retains the history of a prefix for longer than that of other keys.
     Retain {
         /// The prefix.
         prefix: Bytes,
-        /// For how long; 0: no longer.
+        /// The retention period, or 0 to remove the override.
         history_ms: u64,
     },
-    /// Brings a part of a backup.
+    /// Restores a chunk of a backup.
     Restore(Box<RestoreStep>),
-    /// Ends a restore that is under way. What it has brought stays.
+    /// Aborts the restore in progress. Data that was already restored remains.
     AbandonRestore,
-    /// Lets the keys of this partition have a lease of the first one, where all leases live. Since level 4, like the next one.
+    /// Allows keys in this partition to attach to a lease from the first partition, which owns all leases. Since
+    /// level 4.
     AdoptLease {
-        /// Its id.
+        /// The lease id.
         lease: u64,
     },
-    /// Notes that adopted leases have ended: their keys are due.
+    /// Marks adopted leases as expired, which makes their keys due. Since level 4.
     ExpireLeases {
-        /// Their ids.
+        /// The lease ids.
         leases: Vec<u64>,
     },
 }
 
-/// See [`Op::Take`].
+/// The parameters of [`Op::Take`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Take {
-    /// First key.
+    /// The inclusive start of the range.
     pub start: Bytes,
-    /// First key beyond; empty: to the end of the key space.
+    /// The exclusive end of the range, or empty for no upper bound.
     pub end: Bytes,
-    /// Which key is the first.
+    /// The sort order that determines the first key.
     pub order: Order,
-    /// `None`: the key is only deleted.
+    /// The key's destination, or `None` to only delete it.
     pub to: Option<Move>,
 }
 
-/// Where a key that is taken goes.
+/// The destination of a key that [`Op::Take`] moves.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Move {
-    /// It replaces as many first bytes of the key as the range's start has.
+    /// The new prefix. It replaces the first `start.len()` bytes of the key, where `start` is the start of the range.
     pub prefix: Bytes,
-    /// When the new key ends; `None`: never.
+    /// The lifetime of the new key, or `None` if it never expires.
     pub life: Option<Life>,
-    /// Whether the old key is written again then.
+    /// Whether the original key is written back when the new key expires.
     pub puts_back: bool,
 }
 
 impl Op {
-    /// The key that it writes, if it names one.
+    /// Returns the key that the operation writes, if it names one explicitly.
     pub fn written_key(&self) -> Option<&Bytes> {
         match self {
             Op::Put { key, .. } | Op::PutExpiring { key, .. } | Op::Delete { key } => Some(key),
@@ -229,7 +234,8 @@ impl Op {
         }
     }
 
-    /// The key that it is about, or the start and end of its range. `None`: it is about the group.
+    /// Returns the operation's key, or the start and end of its range. Returns `None` for operations on the group as a
+    /// whole.
     pub fn keys(&self) -> Option<(&Bytes, Option<&Bytes>)> {
         match self {
             Op::Put { key, .. } | Op::PutExpiring { key, .. } | Op::Delete { key } | Op::Get { key } => {
@@ -252,19 +258,20 @@ impl Op {
         }
     }
 
-    /// Whether the state decides which keys it writes.
+    /// Returns whether the set of written keys depends on the current state.
     pub fn writes_unnamed_keys(&self) -> bool {
         matches!(self, Op::DeleteRange { .. } | Op::Take(_) | Op::Revoke { .. } | Op::EndDue | Op::Restore(_))
     }
 }
 
 impl Txn {
-    /// The operations of both branches.
+    /// Returns the operations of both branches.
     pub fn ops(&self) -> impl Iterator<Item = &Op> + Clone {
         self.success.iter().chain(&self.failure)
     }
 
-    /// Whether a partition with this range holds all that it reads and writes. A deletion in parts ends at the border, and says where it goes on.
+    /// Returns whether `range` contains every key that the transaction reads or writes. A partial range deletion only
+    /// has to start inside it, because it stops at the boundary and reports where to continue.
     pub fn is_within(&self, range: &KeyRange) -> bool {
         let is_inside = |op: &Op| match (op, op.keys()) {
             (_, None) => true,
@@ -276,7 +283,7 @@ impl Txn {
         self.compare.iter().all(|compare| range.contains(&compare.key)) && self.ops().all(is_inside)
     }
 
-    /// Whether it has something that nodes below [`WATCH_LEVEL`](super::command::WATCH_LEVEL) do not know.
+    /// Returns whether the transaction uses a feature that requires [`WATCH_LEVEL`](super::command::WATCH_LEVEL).
     pub fn needs_watch_level(&self) -> bool {
         let is_old = |op: &Op| matches!(op, Op::Put { .. } | Op::Delete { .. } | Op::Get { .. } | Op::Range { .. });
         !self.ops().all(is_old) || self.compare.iter().any(|it| it.op.admits_absent())
@@ -292,72 +299,72 @@ impl From<Op> for Txn {
 /// The result of one [`Op`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum OpResult {
-    /// Of `Put` and `PutExpiring`.
+    /// The result of `Put` and `PutExpiring`.
     Put,
-    /// Of `Delete`: whether the key was there.
+    /// The result of `Delete`.
     Delete {
-        /// Whether the key was there.
+        /// Whether the key existed.
         deleted: bool,
     },
-    /// Of `Get`.
+    /// The result of `Get`.
     Get {
-        /// The item, when there is one.
+        /// The item, if the key exists.
         item: Option<Item>,
     },
-    /// Of `Range` and `Sorted`.
+    /// The result of `Range` and `Sorted`.
     Range {
-        /// Items in key order.
+        /// The items in the requested order.
         items: Vec<Item>,
-        /// Whether the limit cut the answer.
+        /// Whether a limit truncated the result.
         more: bool,
     },
-    /// Of `Count`. Since level 3, like all that follow.
+    /// The result of `Count`. This and all later variants require level 3.
     Count {
-        /// How many keys there are.
+        /// Number of keys in the range.
         count: u64,
     },
-    /// Of `DeleteRange`.
+    /// The result of `DeleteRange`.
     DeleteRange {
-        /// How many keys were deleted.
+        /// Number of deleted keys.
         deleted: u64,
-        /// The first key that is left; `None`: there is none.
+        /// The first remaining key, if any.
         next: Option<Bytes>,
     },
-    /// Of `Take`.
+    /// The result of `Take`.
     Take {
-        /// The key as it was; `None`: the range is empty.
+        /// The item before it was removed, or `None` if the range is empty.
         item: Option<Item>,
-        /// The key that it has now, if it was moved.
+        /// The item's new key, if it was moved.
         moved_to: Option<Bytes>,
     },
-    /// Of `Grant`, `Retain`, `AbandonRestore`, `AdoptLease` and `ExpireLeases`.
+    /// The result of `Grant`, `Retain`, `AbandonRestore`, `AdoptLease` and `ExpireLeases`.
     Done,
-    /// Of `Renew`.
+    /// The result of `Renew`.
     Renew {
-        /// The TTL of each lease; 0: it has ended.
+        /// The TTL of each lease, or 0 for a lease that no longer exists.
         ttls_ms: Vec<u64>,
     },
-    /// Of `Revoke` and `EndDue`.
+    /// The result of `Revoke` and `ExpireDue`.
     End {
-        /// Whether more is due than one entry ends.
+        /// Whether more is due than a single log entry may expire.
         more: bool,
     },
-    /// Of `Restore`.
+    /// The result of `Restore`.
     Restore {
-        /// How many records are there.
+        /// Number of records restored so far.
         records: u64,
-        /// Whether those are all.
+        /// Whether all records have been restored.
         is_whole: bool,
     },
 }
 
-/// What a transaction answers.
+/// The result of a transaction.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TxnResult {
     /// Whether the comparisons held.
     pub succeeded: bool,
-    /// The revision of its writes; the group's last revision when it wrote nothing.
+    /// The revision of the transaction's writes, or the group's latest revision if it wrote nothing.
     pub revision: Revision,
-    /// One result an operation of the branch taken.
+    /// One result for each operation in the executed branch.
     pub results: Vec<OpResult>,
 }

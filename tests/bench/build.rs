@@ -1,4 +1,4 @@
-//! Compiles the part of etcd's API that the measurements use, without `protoc`.
+//! Compiles the subset of etcd's API that the benchmarks use, without `protoc`.
 
 fn main() -> Result<(), Box<dyn std::error::Error>> {
     println!("cargo:rerun-if-changed=proto");

@@ -1,4 +1,5 @@
-//! `maree-db-bench backup`: how fast a backup is taken and restored, beside how fast the disk reads its file.
+//! `maree-db-bench backup`: measures backup and restore throughput, and compares it with the disk's read throughput for
+//! the backup file.
 
 use crate::local::LocalCluster;
 use crate::system::etcd_api::{SnapshotRequest, maintenance_client::MaintenanceClient};
@@ -11,22 +12,22 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-/// Bytes of one transaction that fills the cluster.
+/// Maximum size of the values in each transaction that populates the cluster.
 const TXN_BYTES: usize = 512 << 10;
 
-/// Options of the measurement.
+/// Command-line options of the benchmark.
 #[derive(Debug, clap::Args)]
 pub struct Args {
-    /// Megabytes of values.
+    /// Total size of the values in megabytes.
     #[arg(long, default_value_t = 300)]
     pub megabytes: usize,
-    /// Bytes of each value.
+    /// Size of each value in bytes.
     #[arg(long, default_value_t = 1_000, value_parser = clap::value_parser!(u32).range(1..=500_000))]
     pub value_bytes: u32,
-    /// The systems that are measured.
+    /// Systems to benchmark.
     #[arg(long, value_delimiter = ',', default_values_t = [Api::MareeGrpc, Api::Etcd])]
     pub systems: Vec<Api>,
-    /// Directory for data and logs, made anew.
+    /// Directory for data and logs. It is emptied before the run.
     #[arg(long, default_value = "target/backup")]
     pub dir: PathBuf,
 }
@@ -40,7 +41,7 @@ async fn client_of(local: &LocalCluster) -> Result<Client, String> {
     Ok(client.with_timeout(Duration::from_secs(60)))
 }
 
-/// Writes the keys, with values that no compression shortens.
+/// Populates the cluster with incompressible values.
 async fn fill(args: &Args, api: Api, addr: SocketAddr) -> Result<(), String> {
     let (mut client, bytes) = (system::Client::connect(api, addr).await?, args.value_bytes as usize);
     let mut random = std::fs::File::open("/dev/urandom").map_err(text)?;
@@ -55,7 +56,7 @@ async fn fill(args: &Args, api: Api, addr: SocketAddr) -> Result<(), String> {
     Ok(())
 }
 
-/// How long the disk takes for a file that is in no cache.
+/// Evicts a file from the page cache and measures the time to read it.
 fn read_time(path: &Path) -> std::io::Result<Duration> {
     let file = std::fs::File::open(path)?;
     posix_fadvise(&file, 0, 0, PosixFadviseAdvice::POSIX_FADV_DONTNEED)?;
@@ -64,23 +65,23 @@ fn read_time(path: &Path) -> std::io::Result<Duration> {
     Ok(began.elapsed())
 }
 
-/// Runs the measurement and prints its figures.
+/// Runs the benchmark and prints the results.
 ///
 /// # Errors
-/// A cluster does not start, or the backup or the restore fails.
+/// Returns an error if a cluster does not start, or if the backup or restore fails.
 pub async fn run(args: &Args) -> Result<(), String> {
     check_installed(&args.systems)?;
     for system in &args.systems {
         match system {
             Api::MareeGrpc => measure(args).await?,
             Api::Etcd => measure_etcd(args).await?,
-            Api::MareeRest => return Err("this is measured over gRPC".into()),
+            Api::MareeRest => return Err("this benchmark supports only gRPC; remove maree-rest from --systems".into()),
         }
     }
     Ok(())
 }
 
-#[allow(clippy::print_stdout, reason = "its output is its purpose")]
+#[allow(clippy::print_stdout, reason = "the benchmark prints its results")]
 async fn measure(args: &Args) -> Result<(), String> {
     let old = LocalCluster::start(3, &args.dir.join("old"), "").await?;
     let (client, path) = (client_of(&old).await?, args.dir.join("backup"));
@@ -103,8 +104,8 @@ async fn measure(args: &Args) -> Result<(), String> {
     std::fs::remove_file(&path).map_err(text)
 }
 
-/// etcd's snapshot is its file of pages, as it is.
-#[allow(clippy::print_stdout, reason = "its output is its purpose")]
+/// Measures an etcd snapshot, which is a verbatim copy of its database file.
+#[allow(clippy::print_stdout, reason = "the benchmark prints its results")]
 async fn measure_etcd(args: &Args) -> Result<(), String> {
     let dir = lock_and_empty(&args.dir.join("old"))?;
     let servers = Servers::start(&Plan::new(Api::Etcd, ""), &dir).await?;

@@ -1,4 +1,4 @@
-//! Writes many keys fast: several clients, each with transactions of many puts.
+//! Bulk-loads keys, using concurrent clients and many puts per transaction.
 
 use crate::system::{Client, GrpcClient, Servers};
 use crate::usage::disk_bytes;
@@ -10,28 +10,28 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 use tokio::task::JoinSet;
 
-/// Time between two looks at sizes.
+/// Interval between samples of the data size.
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(500);
 /// Sizes count as settled when they have not changed for this long.
 const SETTLED_AFTER: Duration = Duration::from_secs(4);
-/// Attempts at each transaction, since a busy cluster may refuse some.
+/// Maximum attempts per transaction. A busy cluster may reject some.
 const ATTEMPTS: u32 = 10;
 
-/// What is written.
+/// Parameters of a bulk load.
 pub struct Plan<F> {
-    /// Numbers of the keys.
+    /// Range of key numbers to write.
     pub numbers: Range<u64>,
-    /// Makes the key with a number, and its value.
+    /// Generates the key-value pair for a key number.
     pub pair: F,
-    /// Puts in a transaction.
+    /// Number of puts per transaction.
     pub txn_puts: u64,
-    /// Clients that write at the same time, spread over the nodes.
+    /// Number of concurrent clients, spread over the nodes.
     pub clients: usize,
-    /// Library that they call gRPC with.
+    /// The gRPC client implementation.
     pub grpc: GrpcClient,
 }
 
-/// Writes that are under way. They end when this is dropped.
+/// A running bulk load. Dropping it cancels the remaining writes.
 pub struct Writing {
     writers: JoinSet<Result<(), String>>,
     numbers: Range<u64>,
@@ -40,16 +40,16 @@ pub struct Writing {
 
 #[derive(Default)]
 struct Shared {
-    /// The first number that nobody has begun to write.
+    /// The first key number that no client has claimed yet.
     next: AtomicU64,
     tried_again: AtomicU64,
 }
 
 impl Writing {
-    /// Connects the clients and lets them write.
+    /// Connects the clients and starts writing.
     ///
     /// # Errors
-    /// One cannot connect.
+    /// Returns an error if a client cannot connect.
     pub async fn start<F>(servers: &Servers, plan: Plan<F>) -> Result<Writing, String>
     where
         F: Fn(u64) -> (String, Bytes) + Clone + Send + 'static,
@@ -66,10 +66,10 @@ impl Writing {
         Ok(Writing { writers, numbers: plan.numbers, shared })
     }
 
-    /// Waits until everything is written, and calls `look` at this interval.
+    /// Waits until all keys are written, calling `on_progress` once per `interval`.
     ///
     /// # Errors
-    /// A transaction has failed ten times.
+    /// Returns an error if a transaction fails ten times.
     pub async fn finish(&mut self, interval: Duration, mut look: impl FnMut(&Writing)) -> Result<(), String> {
         let mut looking = tokio::time::interval(interval);
         looking.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Skip);
@@ -84,20 +84,20 @@ impl Writing {
         }
     }
 
-    /// The first number that is not written, nor being written.
+    /// Returns the first key number that is neither written nor being written.
     pub fn reached(&self) -> u64 {
         let next = self.shared.next.load(Ordering::Relaxed);
         next.min(self.numbers.end)
     }
 
-    /// Lets the clients finish their transactions and begin no other ones. Returns what [`Writing::reached`] stays at.
+    /// Stops the clients after their current transactions. Returns the final value of [`BulkLoad::reached`].
     pub fn stop(&mut self) -> u64 {
         let next = self.shared.next.swap(u64::MAX / 2, Ordering::Relaxed);
         self.numbers.end = next.min(self.numbers.end);
         self.numbers.end
     }
 
-    /// Attempts beyond the first one, of all transactions.
+    /// Returns the total number of transaction retries.
     pub fn tried_again(&self) -> u64 {
         self.shared.tried_again.load(Ordering::Relaxed)
     }
@@ -131,21 +131,22 @@ async fn write(
 
 async fn put(client: &mut Client, pairs: &[(String, Bytes)]) -> Result<(), String> {
     match pairs {
-        // The client has no transactions over REST.
+        // Use a plain put, because the client does not support transactions over REST.
         [(key, value)] => client.put(key.clone(), value.clone()).await,
         pairs => client.put_all(pairs.to_vec()).await,
     }
 }
 
-/// Bytes of a key of [`scattered`].
+/// Length of the keys that [`scattered`] generates.
 pub const KEY_BYTES: usize = 16;
 
-/// A key of 16 hexadecimal digits. Neighbours in number are far apart in order.
+/// Returns a key of 16 hexadecimal digits. Consecutive numbers yield keys that sort far apart.
 pub fn scattered_key(number: u64) -> String {
     format!("{:016x}", splitmix64(number))
 }
 
-/// A [`scattered_key`] and its value, both random-looking: neither order nor compression helps a storage engine.
+/// Returns a [`scattered_key`] and a pseudorandom value, so that a storage engine benefits from neither key order nor
+/// compression.
 pub fn scattered(number: u64, value_bytes: usize) -> (String, Bytes) {
     let mut state = splitmix64(number);
     let mut value = Vec::with_capacity(value_bytes + 8);
@@ -157,7 +158,7 @@ pub fn scattered(number: u64, value_bytes: usize) -> (String, Bytes) {
     (scattered_key(number), value.into())
 }
 
-/// A bijection whose results look random.
+/// Mixes the bits of `number`. The function is a bijection with pseudorandom output.
 fn splitmix64(number: u64) -> u64 {
     let mut mixed = number.wrapping_add(0x9E37_79B9_7F4A_7C15);
     mixed = (mixed ^ (mixed >> 30)).wrapping_mul(0xBF58_476D_1CE4_E5B9);
@@ -165,8 +166,8 @@ fn splitmix64(number: u64) -> u64 {
     mixed ^ (mixed >> 31)
 }
 
-/// Waits until the data's size no longer changes: flushes and merges are over. Returns how long that took, in microseconds; `None`: longer than
-/// `limit`.
+/// Waits until the data size stops changing, which indicates that flushes and compactions have finished. Returns the
+/// time taken in microseconds, or `None` if it exceeds `limit`.
 pub async fn await_settled(servers: &Servers, limit: Duration) -> Option<u64> {
     let sizes = || -> Vec<u64> { (0..servers.count()).map(|node| disk_bytes(&servers.data_and_log(node).0)).collect() };
     let began = Instant::now();

@@ -1,8 +1,8 @@
-//! `maree-db-bench compare`: the same workloads on two executables of the server, side by side.
+//! `maree-db-bench compare`: runs the same workloads against two server executables.
 //!
-//! Both clusters run all the time and are loaded in turn, for a moment only, so that a machine that gets slower is slower for both. What is reported
-//! is the median of the pairs' ratios. With `--together` both are loaded at the same time: that halves their rates, and shows a difference of
-//! 1 % in CPU time.
+//! Both clusters run throughout and receive load in short alternating windows, so a slowdown of the machine affects
+//! them equally. The report shows the median ratio over all pairs of windows. With `--together`, both clusters receive
+//! load at the same time. This halves their throughput, but reveals CPU time differences of 1 %.
 
 use crate::system::{
     Api, Figures, GrpcClient, Operation, Plan, Servers, Workload, check_value_bytes, connect, fill, key, measure_with,
@@ -13,56 +13,59 @@ use mareedb_testbed::directory;
 use std::path::PathBuf;
 use std::time::Duration;
 
-/// Time until all clients have requests under way.
+/// Time allowed for all clients to get requests in flight.
 const WARM_UP: Duration = Duration::from_millis(40);
 
-/// Options of the comparison.
+/// Command-line options of the benchmark.
 #[derive(Debug, clap::Args)]
 pub struct Args {
-    /// The other executable of the server, for example an earlier build.
+    /// Server executable to compare against, for example an earlier build.
     pub other: PathBuf,
-    /// Loads.
+    /// Workloads to run.
     #[arg(long, value_delimiter = ',', default_values = ["put", "get"])]
     pub loads: Vec<Operation>,
-    /// Numbers of clients, each with one request at a time.
+    /// Client counts to test. Each client has one request in flight.
     #[arg(long, value_delimiter = ',', default_values_t = [1, 64, 256], value_parser = RangedU64ValueParser::<usize>::new().range(1..))]
     pub clients: Vec<usize>,
-    /// Library that the clients call gRPC with.
+    /// gRPC client implementation to use.
     #[arg(long, default_value_t = GrpcClient::Minimal)]
     pub grpc_client: GrpcClient,
-    /// How many times each load is measured on both.
+    /// Number of times to measure each workload on both servers.
     #[arg(long, default_value_t = 40, value_parser = RangedU64ValueParser::<usize>::new().range(1..))]
     pub pairs: usize,
-    /// Milliseconds of each measurement.
+    /// Length of each measurement window in milliseconds.
     #[arg(long, default_value_t = 300, value_parser = clap::value_parser!(u64).range(1..))]
     pub window_ms: u64,
-    /// Load both at the same time. For small differences in CPU time; take windows of seconds, so that each has its share of merges.
+    /// Load both servers at the same time, to detect small differences in CPU time. Use windows of several seconds, so
+    /// that each includes its share of compactions.
     #[arg(long)]
     pub together: bool,
-    /// Bytes of a value.
+    /// Size of each value in bytes.
     #[arg(long, default_value_t = 256)]
     pub value_bytes: usize,
-    /// Keys that are read and written.
+    /// Number of keys to read and write.
     #[arg(long, default_value_t = 20_000, value_parser = clap::value_parser!(u64).range(1..))]
     pub keys: u64,
-    /// Lines for the configuration of each node. By default no request is refused because all wait: two clusters share the machine.
+    /// Extra configuration lines for each node. The default disables rejections based on queueing delay, because two
+    /// clusters share the machine.
     #[arg(long, default_value = "[limits]\nqueueing_target_ms = 0\n")]
     pub config: String,
-    /// Round-trip time between the nodes in ms. Above 0 each node runs in a network namespace, which takes root.
+    /// Round-trip time between nodes in milliseconds. Values above 0 run each node in a network namespace, which
+    /// requires root.
     #[arg(long, default_value_t = 0.0)]
     pub rtt_ms: f64,
-    /// Directory for data and logs, made anew.
+    /// Directory for data and logs. It is emptied before the run.
     #[arg(long, default_value = "target/compare")]
     pub dir: PathBuf,
 }
 
-/// Runs it and prints a table.
+/// Runs the comparison and prints a table.
 ///
 /// # Errors
-/// A cluster does not start, a process dies, or a request fails.
-#[allow(clippy::print_stdout, reason = "its output is its purpose")]
+/// Returns an error if a cluster does not start, a process dies, or a request fails.
+#[allow(clippy::print_stdout, reason = "the benchmark prints its results")]
 pub async fn run(args: &Args) -> Result<(), String> {
-    // Before this version is built and started.
+    // Fail early if the other executable is missing.
     std::fs::metadata(&args.other).map_err(|error| format!("{}: {error}", args.other.display()))?;
     check_value_bytes(args.value_bytes, &[Api::MareeGrpc], &args.config)?;
     let run_dir = directory::lock_and_empty(&args.dir)?;
@@ -103,13 +106,13 @@ pub async fn run(args: &Args) -> Result<(), String> {
                 let (before, now) = if args.together {
                     tokio::try_join!(before, now)?
                 } else if pair % 2 == 0 {
-                    // Each is first in every second pair.
+                    // Alternate which server is measured first.
                     (before.await?, now.await?)
                 } else {
                     let now = now.await?;
                     (before.await?, now)
                 };
-                // The first requests of a connection are others.
+                // Discard the first pair, because the first requests on a connection are not representative.
                 if pair > 0 {
                     pairs.push((before, now));
                 }
@@ -117,7 +120,7 @@ pub async fn run(args: &Args) -> Result<(), String> {
             let failed: (u64, u64) =
                 pairs.iter().fold((0, 0), |sum, (other, this)| (sum.0 + other.errors, sum.1 + this.errors));
             if failed != (0, 0) {
-                eprintln!("  failed: {} of the other's, {} of this", failed.0, failed.1);
+                eprintln!("  failed requests: {} on the other server, {} on this server", failed.0, failed.1);
             }
             errors += failed.0 + failed.1;
             println!("{load:<6} {clients:>7}  {}", summary(&pairs));
@@ -131,7 +134,7 @@ pub async fn run(args: &Args) -> Result<(), String> {
     }
 }
 
-/// Medians of both, and the quartiles of the CPU time's ratio.
+/// Formats the medians of both servers and the quartiles of their CPU time ratio.
 fn summary(pairs: &[(Figures, Figures)]) -> String {
     let both = |get: fn(&Figures) -> f64| {
         (median(pairs.iter().map(|(other, _)| get(other))), median(pairs.iter().map(|(_, this)| get(this))))
@@ -141,7 +144,7 @@ fn summary(pairs: &[(Figures, Figures)]) -> String {
     ratios.sort_by(f64::total_cmp);
     let quartile = |quarters: usize| ratios[(ratios.len() - 1) * quarters / 4];
     format!(
-        "{:>9.0} {:>9.0}  {:>9.2} {:>9.2}  {:>9.0} {:>9.0}  {:.3} ({:.3} to {:.3}); of all {:.3}",
+        "{:>9.0} {:>9.0}  {:>9.2} {:>9.2}  {:>9.0} {:>9.0}  {:.3} ({:.3} to {:.3}); overall {:.3}",
         rate.0,
         rate.1,
         p50.0,
@@ -155,7 +158,8 @@ fn summary(pairs: &[(Figures, Figures)]) -> String {
     )
 }
 
-/// CPU time of an operation over all windows, which are equally long. Unlike a median it has the rare merges in it.
+/// Returns the mean CPU time per operation over equally long windows. Unlike the median, the mean includes infrequent
+/// compactions.
 fn mean_cpu<'a>(windows: impl Iterator<Item = &'a Figures> + Clone) -> f64 {
     let cpu = windows.clone().map(|row| row.cpu_us_per_op * row.ops_per_s);
     cpu.sum::<f64>() / windows.map(|row| row.ops_per_s).sum::<f64>()
@@ -177,15 +181,15 @@ mod tests {
             read_kib_per_op: 0.0,
             errors: 0,
         };
-        // The machine gets slower all the time, for both.
+        // The machine slows down steadily, which affects both servers.
         let pairs: Vec<_> = [100.0, 200.0, 400.0].map(|cpu| (figures(cpu), figures(cpu / 2.0))).into();
         let text = summary(&pairs);
         assert!(text.contains("0.500 (0.500 to 0.500)"), "{text}");
         assert!(text.contains("      200       100"), "{text}");
 
-        // One merge in five windows.
+        // One of the five windows includes a compaction.
         let pairs = [100.0, 100.0, 200.0, 100.0, 100.0].map(|cpu| (figures(100.0), figures(cpu)));
         let text = summary(&pairs);
-        assert!(text.ends_with("1.000 (1.000 to 1.000); of all 1.200"), "{text}");
+        assert!(text.ends_with("1.000 (1.000 to 1.000); overall 1.200"), "{text}");
     }
 }

@@ -1,4 +1,4 @@
-//! `maree-db-bench failover`: many failures under a constant load, and the delays of clients' writes.
+//! `maree-db-bench failover`: injects repeated failures under constant load and measures how long client writes stall.
 
 use crate::local::LocalCluster;
 use clap::builder::RangedU64ValueParser;
@@ -11,36 +11,36 @@ use mareedb_testbed::load::{Load, Plan, check};
 use std::path::PathBuf;
 use std::time::Duration;
 
-/// Options of the measurement.
+/// Command-line options of the benchmark.
 #[derive(Debug, clap::Args)]
 pub struct Args {
-    /// Rounds; each kills every daemon once on the leader and once on a follower.
+    /// Number of rounds. Each round kills every daemon once on the leader and once on a follower.
     #[arg(long, default_value_t = 20, value_parser = clap::value_parser!(u32).range(1..))]
     pub rounds: u32,
-    /// Writes a second; with `--bft` 100.
+    /// Writes per second. Defaults to 100 with `--bft`.
     #[arg(long, default_value_t = 400, default_value_if("bft", "true", "100"), value_parser = clap::value_parser!(u32).range(1..))]
     pub rate: u32,
-    /// Clients, spread over the nodes; each needs a write in ten seconds.
+    /// Number of clients, spread over the nodes. The rate must allow each client at least one write per ten seconds.
     #[arg(long, default_value_t = 12, value_parser = RangedU64ValueParser::<usize>::new().range(1..))]
     pub clients: usize,
-    /// SIGSTOP instead of kill -9.
+    /// Send SIGSTOP instead of SIGKILL.
     #[arg(long)]
     pub stop: bool,
-    /// Kills the leader's whole node in each round, instead of daemons.
+    /// Kill the entire leader node in each round instead of individual daemons.
     #[arg(long)]
     pub nodes: bool,
-    /// Seven nodes in BFT mode. Each round kills every daemon once, and the failed rounds of votes are counted.
+    /// Run seven nodes in BFT mode. Each round kills every daemon once and counts the failed voting rounds.
     #[arg(long, conflicts_with = "nodes")]
     pub bft: bool,
-    /// Directory for data and logs, made anew.
+    /// Directory for data and logs. It is emptied before the run.
     #[arg(long, default_value = "target/failover")]
     pub dir: PathBuf,
-    /// Writes all rounds as JSON to this file.
+    /// Write the results of all rounds to this file as JSON.
     #[arg(long)]
     pub json: Option<PathBuf>,
 }
 
-#[allow(clippy::print_stdout, reason = "its output is its purpose")]
+#[allow(clippy::print_stdout, reason = "the benchmark prints its results")]
 async fn raft_rounds(args: &Args, cluster: &mut Cluster, load: &Load, failure: Failure) -> Result<Vec<Round>, String> {
     let mut rounds: Vec<Round> = Vec::new();
     for _ in 0..args.rounds {
@@ -66,8 +66,7 @@ async fn raft_rounds(args: &Args, cluster: &mut Cluster, load: &Load, failure: F
             let (median, maximum) = median_and_max_stall_ms(&some);
             let unchanged = some.iter().filter(|round| round.kept_leader()).count();
             println!(
-                "{daemon:<11} {:<9} longest delay a client: median {median:.1} ms, maximum {maximum:.1} ms; \
-                 term and leader unchanged {unchanged}/{}",
+                "{daemon:<11} {:<9} longest delay per client: median {median:.1} ms, maximum {maximum:.1} ms; term and leader unchanged {unchanged}/{}",
                 format!("{role:?}").to_lowercase(),
                 some.len()
             );
@@ -76,8 +75,8 @@ async fn raft_rounds(args: &Args, cluster: &mut Cluster, load: &Load, failure: F
     Ok(rounds)
 }
 
-/// The nodes take turns. Each is struck at any moment, whoever proposes.
-#[allow(clippy::print_stdout, reason = "its output is its purpose")]
+/// Injects a failure into each node in turn, regardless of which node is the current proposer.
+#[allow(clippy::print_stdout, reason = "the benchmark prints its results")]
 async fn bft_rounds(args: &Args, cluster: &Cluster, load: &Load, failure: Failure) -> Result<Vec<BftRound>, String> {
     let mut rounds = Vec::new();
     for daemon in DAEMONS {
@@ -89,7 +88,7 @@ async fn bft_rounds(args: &Args, cluster: &Cluster, load: &Load, failure: Failur
         let costing = |which: fn(u64) -> bool| own.iter().filter(|round| which(round.rounds_failed)).count();
         let (median, maximum) = median_and_max_ms(own.iter().flat_map(|round| &round.stalls_us));
         println!(
-            "{daemon:<11} cost no round {} times, one {}, more {}; longest delay a client: median {median:.1} ms, maximum {maximum:.1} ms",
+            "{daemon:<11} failures that cost 0 voting rounds: {}, 1 round: {}, more: {}; longest delay per client: median {median:.1} ms, maximum {maximum:.1} ms",
             costing(|rounds| rounds == 0),
             costing(|rounds| rounds == 1),
             costing(|rounds| rounds > 1),
@@ -98,16 +97,16 @@ async fn bft_rounds(args: &Args, cluster: &Cluster, load: &Load, failure: Failur
     Ok(rounds)
 }
 
-/// Runs the rounds, prints the table and the figures.
+/// Runs all rounds and prints the results.
 ///
 /// # Errors
-/// A daemon did not come back, or a write was lost, applied twice or failed.
-#[allow(clippy::print_stdout, reason = "its output is its purpose")]
+/// Returns an error if a daemon does not restart, or if a write fails, is lost or is applied twice.
+#[allow(clippy::print_stdout, reason = "the benchmark prints its results")]
 pub async fn run(args: &Args) -> Result<(), String> {
     let to_text = |error: std::io::Error| error.to_string();
     if u64::from(args.rate) * 10 < args.clients as u64 {
         return Err(format!(
-            "--rate {} is less than a write in ten seconds for each of {} clients, and a round waits for writes of all",
+            "--rate {} is too low for {} clients: a round waits for writes from every client, so each needs at least one write per ten seconds; raise --rate or lower --clients",
             args.rate, args.clients
         ));
     }
@@ -134,8 +133,7 @@ pub async fn run(args: &Args) -> Result<(), String> {
     let summary = load.stop().await;
     let verdict = check(&plan, &summary, cluster.nodes[0].rest()).await?;
     println!(
-        "all: {} acknowledged, {} read back, {} lost, {} applied twice, {} failed, {} repeats after a broken \
-         connection; latency p50 {:.1} ms, p99 {:.1} ms",
+        "total: {} acknowledged, {} read back, {} lost, {} applied twice, {} failed, {} retries after a broken connection; latency p50 {:.1} ms, p99 {:.1} ms",
         summary.acknowledged,
         verdict.found,
         verdict.lost.len(),

@@ -1,4 +1,4 @@
-//! `maree-db-bench`: measurements of real clusters, which `mareedb-testbed` starts.
+//! `maree-db-bench`: benchmarks of real clusters, which are started with `mareedb-testbed`.
 
 pub mod backup;
 mod bulk;

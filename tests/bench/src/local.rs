@@ -1,4 +1,4 @@
-//! A healthy cluster of this version on addresses of this machine.
+//! Starts a healthy cluster of the current build on loopback addresses.
 
 use mareedb_testbed::cluster::{Addresses, Cluster, Options};
 use mareedb_testbed::directory::{RunDirectory, lock_and_empty};
@@ -6,19 +6,19 @@ use mareedb_testbed::process::sibling_executable;
 use std::path::Path;
 use std::time::Duration;
 
-/// A cluster, with what it holds for as long as it runs.
+/// A running cluster, together with the addresses and the directory reserved for it.
 pub struct LocalCluster {
-    /// First, so that its nodes end before their addresses and their directory are free.
+    /// The cluster. Declared first, so that its nodes exit before their addresses and directory are released.
     pub cluster: Cluster,
     _addresses: Addresses,
     _dir: RunDirectory,
 }
 
 impl LocalCluster {
-    /// Starts nodes in `dir`, which is made anew. `config`: lines for the configuration of each.
+    /// Empties `dir` and starts nodes in it, appending `config` to each node's configuration.
     ///
     /// # Errors
-    /// They do not start, or are not healthy within a minute.
+    /// Returns an error if the nodes do not start or are not healthy within a minute.
     pub async fn start(nodes: u8, dir: &Path, config: &str) -> Result<LocalCluster, String> {
         LocalCluster::start_in(nodes, dir, config, false).await
     }
@@ -26,7 +26,7 @@ impl LocalCluster {
     /// Starts seven nodes in BFT mode.
     ///
     /// # Errors
-    /// As [`LocalCluster::start`].
+    /// See [`LocalCluster::start`].
     pub async fn start_bft(dir: &Path) -> Result<LocalCluster, String> {
         LocalCluster::start_in(7, dir, "", true).await
     }

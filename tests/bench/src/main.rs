@@ -1,16 +1,16 @@
-//! `maree-db-bench`: the measurements.
+//! Command-line entry point of `maree-db-bench`.
 
 use clap::{Parser, Subcommand};
 use mareedb_testbed::process::interrupted;
 use std::process::ExitCode;
 
 #[derive(Parser)]
-#[command(name = "maree-db-bench", version, about = "The measurements of Maree-DB")]
+#[command(name = "maree-db-bench", version, about = "Run the Maree-DB benchmarks")]
 struct Cli {
-    /// The nodes require TLS. For failover and system; etcd stays without.
+    /// Require TLS on the Maree-DB nodes (failover and system only). etcd still runs without TLS.
     #[arg(long, global = true)]
     tls: bool,
-    /// Build the executables of the nodes first.
+    /// Build the server and CLI executables first.
     #[arg(long, global = true, hide = true)]
     build: bool,
     #[command(subcommand)]
@@ -19,35 +19,35 @@ struct Cli {
 
 #[derive(Subcommand)]
 enum Command {
-    /// Daemons killed under a constant load: stalls, terms, losses.
+    /// Kill daemons under constant load, and report stalls, term changes and lost writes.
     Failover(mareedb_bench::failover::Args),
-    /// Throughput, latency and what they cost, side by side with etcd.
+    /// Compare throughput, latency and resource usage with etcd.
     System(mareedb_bench::system::Args),
-    /// Throughput, latency and what they cost, side by side with another build of the server.
+    /// Compare throughput, latency and resource usage with another build of the server.
     Compare(mareedb_bench::compare::Args),
-    /// Memory, idle CPU, disk, and how fast a node is back, side by side with etcd.
+    /// Compare memory, idle CPU, disk usage and restart time with etcd.
     Footprint(mareedb_bench::footprint::Args),
-    /// What a get and a put cost with few keys, with many, and behind many deletions.
+    /// Measure the cost of gets and puts with few keys, with many keys, and after many deletions.
     Growth(mareedb_bench::growth::Args),
-    /// Many times more requests than can be served: what is refused, and what becomes of the rest.
+    /// Send many times the cluster's capacity, and report on rejected and accepted requests.
     Overload(mareedb_bench::overload::Args),
-    /// Nodes join, are drained and leave under a constant load: stalls, latency, and how fast a new node gets the data.
+    /// Add, drain and remove nodes under constant load, and report stalls, latency and a new node's sync speed.
     Members(mareedb_bench::members::Args),
-    /// Partitions: what they cost at rest, what more leaders bring, and what clients notice while they change.
+    /// Measure the idle cost of partitions, scaling with more leaders, and the client impact of partition changes.
     Partitions(mareedb_bench::partitions::Args),
-    /// The leader's file system stands still for a while, side by side with etcd. Needs root.
+    /// Freeze the leader's file system and compare the write outage with etcd. Requires root.
     Stall(mareedb_bench::stall::Args),
-    /// What the console costs while people look at it.
+    /// Measure the CPU cost of open console pages.
     Viewers(mareedb_bench::viewers::Args),
-    /// How long TamperLock's proofs take, and a seal.
+    /// Measure the latency of TamperLock proofs and seals.
     Proofs(mareedb_bench::proofs::Args),
-    /// Every wake-up between a client's request and its answer. Needs perf and root.
+    /// Trace every thread wake-up between a request and its response. Requires perf and root.
     Wakeups(mareedb_bench::wakeups::Args),
-    /// Many watches: their memory, how soon an event is at all of them, and that none is missed while nodes are killed.
+    /// Measure the memory and event latency of many watches, and verify that no event is missed while nodes are killed.
     Watch(mareedb_bench::watch::Args),
-    /// How fast a backup is taken and restored, beside what the disk reads.
+    /// Compare backup and restore throughput with the disk's read throughput.
     Backup(mareedb_bench::backup::Args),
-    /// How much disk space comes back after keys are deleted or overwritten, side by side with etcd.
+    /// Measure the disk space reclaimed after deletes and overwrites, and compare it with etcd.
     Space(mareedb_bench::space::Args),
 }
 
@@ -55,7 +55,7 @@ fn main() -> ExitCode {
     let cli = Cli::parse();
     if cli.tls {
         if !matches!(cli.command, Command::Failover(_) | Command::System(_)) {
-            eprintln!("error: --tls is for failover and system");
+            eprintln!("error: --tls is supported only by the failover and system benchmarks");
             return ExitCode::FAILURE;
         }
         mareedb_testbed::tls::require_for_new_nodes();
@@ -69,11 +69,11 @@ fn main() -> ExitCode {
     let runtime = match tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build() {
         Ok(runtime) => runtime,
         Err(error) => {
-            eprintln!("error: cannot start: {error}");
+            eprintln!("error: cannot start the async runtime: {error}");
             return ExitCode::FAILURE;
         }
     };
-    // What a measurement has started ends with its future.
+    // Dropping a benchmark's future stops everything that it started.
     let outcome = runtime.block_on(async {
         tokio::select! {
 

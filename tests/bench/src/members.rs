@@ -1,6 +1,8 @@
-//! `maree-db-bench members`: what clients notice while nodes join, are drained and leave, and how fast a new one gets the data.
+//! `maree-db-bench members`: measures the client impact of adding, draining and removing nodes, and how fast a new node
+//! syncs.
 //!
-//! The figures of a join count against two others of the same run: the latency of writes before it, and what the disk writes in a row.
+//! The join is compared with two baselines from the same run: the write latency before the join, and the disk's
+//! sequential write throughput.
 
 use bytes::Bytes;
 use http::Method;
@@ -15,46 +17,46 @@ use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-/// The last one is added later.
+/// Total number of nodes. The last node joins during the run.
 const NODES: u8 = 4;
-/// Clients write through so many of them. The next one leaves at the end.
+/// Number of nodes that clients write through. The node with this index is removed at the end.
 const STAYING: usize = 2;
 const CLIENTS: usize = 8;
 const FILLERS: usize = 8;
-/// Values of 64 KiB: so many numbers of 8 bytes.
+/// Number of 8-byte words in a 64 KiB value.
 const VALUE_NUMBERS: usize = 8 << 10;
 const VALUES_A_MIB: u64 = 16;
 const DISK_MIB: usize = 1024;
-/// How long each step lasts at least, so that its p99 is one of some thousand writes.
+/// Minimum duration of a step, so that its p99 is based on several thousand writes.
 const STEP_MIN: Duration = Duration::from_secs(10);
 const STEP_LIMIT: Duration = Duration::from_secs(600);
-/// Nodes that have written less than this in this time are quiet.
+/// The nodes count as idle when they write fewer bytes than this within [`QUIET_FOR`].
 const QUIET_BYTES: u64 = 4 << 20;
 const QUIET_FOR: Duration = Duration::from_secs(5);
 const LOOK_PAUSE: Duration = Duration::from_millis(50);
 
-/// Options of the measurement.
+/// Command-line options of the benchmark.
 #[derive(Debug, clap::Args)]
 pub struct Args {
-    /// MiB of data that the new node gets.
+    /// Amount of data to sync to the new node, in MiB.
     #[arg(long, default_value_t = 1024)]
     pub mib: u64,
-    /// Writes a second.
+    /// Writes per second.
     #[arg(long, default_value_t = 400, value_parser = clap::value_parser!(u32).range(1..))]
     pub rate: u32,
-    /// Directory for data and logs, made anew.
+    /// Directory for data and logs. It is emptied before the run.
     #[arg(long, default_value = "target/members")]
     pub dir: PathBuf,
-    /// Writes all figures as JSON to this file.
+    /// Write all results to this file as JSON.
     #[arg(long)]
     pub json: Option<PathBuf>,
 }
 
-/// What clients saw during a step.
+/// Client-side results of one step.
 #[derive(Debug, Serialize)]
 struct Step {
     name: &'static str,
-    /// Until it was done.
+    /// Time until the change completed.
     took_ms: u64,
     acknowledged: u64,
     failed: usize,
@@ -62,15 +64,15 @@ struct Step {
     wrong: usize,
     p50_ms: f64,
     p99_ms: f64,
-    /// The longest time from when a write was due to its answer.
+    /// Maximum time from a write's scheduled start to its response.
     longest_ms: f64,
 }
 
 #[derive(Debug, Serialize)]
 struct Figures {
-    /// MiB a second of one file, written in a row and synced at the end.
+    /// Sequential write throughput of the disk in MiB/s, including a final sync.
     disk_mib_s: f64,
-    /// MiB a second of the data that the new node got.
+    /// Rate at which the new node received the data, in MiB/s.
     sync_mib_s: f64,
     steps: Vec<Step>,
 }
@@ -79,10 +81,10 @@ fn to_text(error: impl ToString) -> String {
     error.to_string()
 }
 
-/// Runs it and prints the figures.
+/// Runs the benchmark and prints the results.
 ///
 /// # Errors
-/// A step is not done in time, or a write was lost, applied twice or failed.
+/// Returns an error if a step times out, or if a write fails, is lost or is applied twice.
 pub async fn run(args: &Args) -> Result<(), String> {
     let run_dir = lock_and_empty(&args.dir)?;
     let disk_mib_s = disk_speed(run_dir.path()).map_err(to_text)?;
@@ -94,7 +96,7 @@ pub async fn run(args: &Args) -> Result<(), String> {
         config: String::new(),
     })
     .map_err(to_text)?;
-    let mut new = cluster.nodes.pop().ok_or("no node is left to be added")?;
+    let mut new = cluster.nodes.pop().ok_or("there is no spare node to add")?;
     let founders = &addresses.hosts[..cluster.nodes.len()];
     for node in cluster.nodes.iter().chain([&new]) {
         node.set_peers(founders).map_err(to_text)?;
@@ -105,7 +107,7 @@ pub async fn run(args: &Args) -> Result<(), String> {
     settle(&cluster).await?;
 
     let rate = args.rate;
-    // The first writes after so many begin the last large merge.
+    // The first writes after the bulk load trigger the last large compaction.
     step(&cluster, rate, "warm-up", async { Ok(()) }).await?;
     settle(&cluster).await?;
     let mut steps = vec![step(&cluster, rate, "nothing", async { Ok(()) }).await?];
@@ -129,7 +131,7 @@ pub async fn run(args: &Args) -> Result<(), String> {
     if figures.steps.iter().all(is_right) { Ok(()) } else { Err("writes were lost, applied twice, or failed".into()) }
 }
 
-/// MiB a second of one file that is written in a row, and durable at the end.
+/// Measures the sequential write throughput of the disk in MiB/s, including a final sync.
 fn disk_speed(dir: &Path) -> std::io::Result<f64> {
     let path = dir.join("disk-speed");
     let mut file = File::create(&path)?;
@@ -144,7 +146,7 @@ fn disk_speed(dir: &Path) -> std::io::Result<f64> {
     Ok(DISK_MIB as f64 / took.as_secs_f64())
 }
 
-/// Writes so many MiB.
+/// Writes `mib` MiB of values.
 async fn fill(cluster: &Cluster, mib: u64) -> Result<(), String> {
     let mut clients = tokio::task::JoinSet::new();
     for client in 0..FILLERS {
@@ -153,7 +155,7 @@ async fn fill(cluster: &Cluster, mib: u64) -> Result<(), String> {
         clients.spawn(async move {
             let values = mib * VALUES_A_MIB / FILLERS as u64;
             for number in 0..values {
-                // Nothing that could be compressed.
+                // Generate an incompressible value.
                 let seed = (client as u64) << 32 | number;
                 let mut state = seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1;
                 let value: Vec<u8> = std::iter::repeat_with(|| {
@@ -180,7 +182,7 @@ async fn fill(cluster: &Cluster, mib: u64) -> Result<(), String> {
     Ok(())
 }
 
-/// Bytes that the storage daemons of all nodes have written to the disk.
+/// Returns the total bytes that the storaged daemons of all nodes have written to disk.
 fn written_bytes(cluster: &Cluster) -> u64 {
     let written = |node: &Node| {
         let io = std::fs::read_to_string(format!("/proc/{}/io", node.daemon_pid("storaged")?));
@@ -191,7 +193,7 @@ fn written_bytes(cluster: &Cluster) -> u64 {
     cluster.nodes.iter().filter_map(written).sum()
 }
 
-/// Waits until the nodes have merged what was written.
+/// Waits until the nodes have finished compacting.
 async fn settle(cluster: &Cluster) -> Result<(), String> {
     let end = Instant::now() + STEP_LIMIT;
     let mut before = u64::MAX;
@@ -203,10 +205,10 @@ async fn settle(cluster: &Cluster) -> Result<(), String> {
         before = now;
         tokio::time::sleep(QUIET_FOR).await;
     }
-    Err(format!("the nodes still write after {STEP_LIMIT:?}"))
+    Err(format!("the nodes are still writing to disk after {STEP_LIMIT:?}"))
 }
 
-/// Writes through the first two nodes during a change.
+/// Runs `change` while clients write through the first two nodes.
 async fn step(
     cluster: &Cluster,
     rate: u32,
@@ -224,7 +226,7 @@ async fn step(
     let began = Instant::now();
     tokio::time::timeout(STEP_LIMIT, change)
         .await
-        .unwrap_or_else(|_| Err(format!("not done within {STEP_LIMIT:?}")))
+        .unwrap_or_else(|_| Err(format!("timed out after {STEP_LIMIT:?}")))
         .map_err(|why| format!("{name}: {why}"))?;
     let took = began.elapsed();
     tokio::time::sleep(STEP_MIN.saturating_sub(took)).await;
@@ -251,14 +253,14 @@ async fn ask(cluster: &Cluster, method: Method, path: &str) -> Result<(), String
     if answer.status == 200 { Ok(()) } else { Err(String::from_utf8_lossy(&answer.body).into_owned()) }
 }
 
-/// Waits until the first node's status is as wanted.
+/// Waits until the cluster status on the first node satisfies `accept`.
 async fn await_status(cluster: &Cluster, accept: impl Fn(&Value) -> bool) {
     loop {
         let status = cluster.nodes[0].get_json("/v1/cluster").await;
         if status.is_ok_and(|status| accept(&status)) {
             return;
         }
-        // Polled, as an operator would: a node sends no event to wait for.
+        // Poll as an operator would, because nodes send no notification.
         tokio::time::sleep(LOOK_PAUSE).await;
     }
 }
@@ -275,13 +277,13 @@ async fn join(cluster: &Cluster, new: &Node) -> Result<(), String> {
 }
 
 async fn drain(cluster: &Cluster) -> Result<(), String> {
-    let leader = cluster.leader().await.ok_or("no node leads")?;
+    let leader = cluster.leader().await.ok_or("no node reports a leader")?;
     let node = format!("/v1/cluster/nodes/{}", cluster.nodes[leader].name);
     ask(cluster, Method::POST, &format!("{node}/drain")).await?;
     ask(cluster, Method::POST, &format!("{node}/undrain")).await
 }
 
-/// The last of the first nodes is made the leader, and removed.
+/// Transfers leadership to the last initial member, then removes that node.
 async fn leave(cluster: &Cluster) -> Result<(), String> {
     let leaving = &cluster.nodes[STAYING].name;
     if cluster.leader().await != Some(STAYING) {
@@ -297,11 +299,11 @@ async fn leave(cluster: &Cluster) -> Result<(), String> {
     Ok(())
 }
 
-#[allow(clippy::print_stdout, reason = "its output is its purpose")]
+#[allow(clippy::print_stdout, reason = "the benchmark prints its results")]
 fn print(figures: &Figures) {
     println!(
         "{:<22} {:>9} {:>8} {:>9} {:>9} {:>11} {:>7} {:>6}",
-        "", "took ms", "writes", "p50 ms", "p99 ms", "longest ms", "failed", "wrong"
+        "", "took ms", "writes", "p50 ms", "p99 ms", "max ms", "failed", "wrong"
     );
     for step in &figures.steps {
         println!(
@@ -316,5 +318,5 @@ fn print(figures: &Figures) {
             step.wrong
         );
     }
-    println!("the new node got {:.0} MiB/s; the disk writes {:.0} MiB/s", figures.sync_mib_s, figures.disk_mib_s);
+    println!("the new node synced at {:.0} MiB/s; the disk writes at {:.0} MiB/s", figures.sync_mib_s, figures.disk_mib_s);
 }

@@ -6,19 +6,19 @@ use mareedb_api::{ApiError, ErrorCode};
 /// The outcome of a call.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Outcome {
-    /// It succeeded.
+    /// The call succeeded.
     Accepted,
-    /// It was refused with OVERLOADED.
+    /// The call was rejected with OVERLOADED.
     Overloaded {
-        /// Whether the answer says when to try again.
+        /// Whether the response has a `retry-after` header.
         retry_after: bool,
     },
-    /// Any other code, of Maree-DB or of gRPC.
+    /// The call failed with any other Maree-DB or gRPC error code.
     Other(String),
 }
 
 impl Outcome {
-    /// Decodes the block of headers that ends an answer (HPACK, without references to a dynamic table).
+    /// Decodes the trailers of a response. The HPACK block must not reference a dynamic table.
     pub fn decode(block: &[u8]) -> Outcome {
         let decoded = match loona_hpack::Decoder::new().decode(block) {
             Ok(decoded) => decoded,

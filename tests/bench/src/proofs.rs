@@ -1,4 +1,4 @@
-//! `maree-db-bench proofs`: how long TamperLock's proofs take, and a seal.
+//! `maree-db-bench proofs`: measures the latency of TamperLock proofs and seals.
 
 use crate::local::LocalCluster;
 use bytes::Bytes;
@@ -12,22 +12,22 @@ use std::path::PathBuf;
 use std::time::{Duration, Instant};
 use tokio::task::JoinSet;
 
-/// Clients that write the keys.
+/// Number of clients that write the keys.
 const WRITERS: u64 = 64;
-/// A prime: its multiples pick leaves from all over the chain.
+/// A prime stride that spreads the selected leaves over the whole chain.
 const STRIDE: u64 = 7_368_787;
 const PATIENCE: Duration = Duration::from_secs(60);
 
-/// Options of the measurement.
+/// Command-line options of the benchmark.
 #[derive(Debug, clap::Args)]
 pub struct Args {
-    /// Keys of 256 bytes that are written first, each by a put of its own.
+    /// Number of keys to write first. Each is a separate put with a 256-byte value.
     #[arg(long, default_value_t = 200_000, value_parser = clap::value_parser!(u64).range(WRITERS..=1_000_000))]
     pub keys: u64,
-    /// Requests of each kind, one after the other.
+    /// Number of sequential requests of each kind.
     #[arg(long, default_value_t = 1_000, value_parser = clap::value_parser!(u64).range(1..))]
     pub requests: u64,
-    /// Directory for data and logs, made anew.
+    /// Directory for data and logs. It is emptied before the run.
     #[arg(long, default_value = "target/proofs")]
     pub dir: PathBuf,
 }
@@ -48,7 +48,7 @@ async fn chain(node: &Node) -> Result<Value, String> {
     Ok(node.get_json("/v1/tamperlock").await?["groups"][1].take())
 }
 
-/// The time from asking for a seal until all nodes agree on it.
+/// Requests a seal and returns the time until all nodes agree on it.
 async fn seal(node: &Node) -> Result<Duration, String> {
     let (began, before) = (Instant::now(), chain(node).await?["seal"]["size"].take());
     let mut client = node.client();
@@ -61,19 +61,19 @@ async fn seal(node: &Node) -> Result<Duration, String> {
         }
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
-    Err("the nodes have not agreed on a seal".into())
+    Err("timed out waiting for the nodes to agree on a seal".into())
 }
 
-/// Runs it, and prints a line for each kind of request.
+/// Runs the benchmark and prints a line for each kind of request.
 ///
 /// # Errors
-/// The cluster does not start, or a request fails.
-#[allow(clippy::print_stdout, reason = "its output is its purpose")]
+/// Returns an error if the cluster does not start or a request fails.
+#[allow(clippy::print_stdout, reason = "the benchmark prints its results")]
 pub async fn run(args: &Args) -> Result<(), String> {
     let to_text = |error: std::io::Error| error.to_string();
     let mut local = LocalCluster::start(3, &args.dir, "[limits]\nqueueing_target_ms = 0\n").await?;
     let cluster = &mut local.cluster;
-    let leader = cluster.leader().await.ok_or("nobody leads")?;
+    let leader = cluster.leader().await.ok_or("no node reports a leader")?;
     let mut writers = JoinSet::new();
     for writer in 0..WRITERS {
         let keys = (0..args.keys).filter(move |key| key % WRITERS == writer);
@@ -85,9 +85,9 @@ pub async fn run(args: &Args) -> Result<(), String> {
     }
     let follower = &cluster.nodes[(leader + 1) % 3];
     let sealed = seal(follower).await?;
-    let size = json_u64(&chain(follower).await?["size"]).ok_or("there is no chain")?;
-    println!("{} keys, {size} leaves; a seal of all three nodes: {sealed:.1?}", args.keys);
-    let revision = |at: u64| revisions[usize::try_from(at % args.keys).expect("a million")];
+    let size = json_u64(&chain(follower).await?["size"]).ok_or("the node does not report a chain size")?;
+    println!("{} keys, {size} leaves; sealing on all three nodes took {sealed:.1?}", args.keys);
+    let revision = |at: u64| revisions[usize::try_from(at % args.keys).expect("there are at most a million keys")];
     let kinds: [(&str, &dyn Fn(u64) -> String); 4] = [
         ("proof", &|at| format!("index={}&size={size}", at % size)),
         ("consistency", &|at| format!("from={}&to={size}", at % size + 1)),

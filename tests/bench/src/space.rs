@@ -1,4 +1,4 @@
-//! `maree-db-bench space`: how much disk space comes back after keys are deleted or overwritten, without further requests.
+//! `maree-db-bench space`: measures how much disk space an idle node reclaims after keys are deleted or overwritten.
 
 use crate::system::etcd_api::DeleteRangeRequest;
 use crate::system::etcd_api::kv_client::KvClient;
@@ -10,29 +10,29 @@ use std::io::Read;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
-/// Bytes of one transaction.
+/// Maximum size of the values in one transaction.
 const TXN_BYTES: usize = 512 << 10;
-/// How long both systems keep old versions.
+/// Retention period for old versions in both systems.
 const HISTORY: Duration = Duration::from_secs(2);
-/// A quarter of the keys stays as it is, one is overwritten, and the others are deleted.
+/// Prefixes of the four quarters of the keys. One quarter is left unchanged, one is overwritten, and two are deleted.
 const QUARTERS: [&str; 4] = ["kept/", "overwritten/", "deleted/a/", "deleted/b/"];
 
-/// Options of the measurement.
+/// Command-line options of the benchmark.
 #[derive(Debug, clap::Args)]
 pub struct Args {
-    /// Megabytes of values that are written first.
+    /// Total size of the initial values in megabytes.
     #[arg(long, default_value_t = 200)]
     pub megabytes: usize,
-    /// Bytes of each value; a run for each.
+    /// Value sizes in bytes. The benchmark runs once per size.
     #[arg(long, value_delimiter = ',', default_values_t = [1_000, 65_536], value_parser = clap::value_parser!(u32).range(1..=500_000))]
     pub value_bytes: Vec<u32>,
-    /// Seconds for which the idle node is watched.
+    /// Time to observe the idle node, in seconds.
     #[arg(long, default_value_t = 30)]
     pub seconds: u64,
-    /// The systems that are measured.
+    /// Systems to benchmark.
     #[arg(long, value_delimiter = ',', default_values_t = [Api::MareeGrpc, Api::Etcd])]
     pub systems: Vec<Api>,
-    /// Directory for data and logs, made anew.
+    /// Directory for data and logs. It is emptied before the run.
     #[arg(long, default_value = "target/space")]
     pub dir: PathBuf,
 }
@@ -41,7 +41,7 @@ fn text(error: impl ToString) -> String {
     error.to_string()
 }
 
-/// Writes so many keys with a prefix, with values that no compression shortens.
+/// Writes `keys` keys with incompressible values under `prefix`.
 async fn fill(servers: &Servers, prefix: &str, keys: usize, value_bytes: usize) -> Result<(), String> {
     let mut client = system::Client::connect(servers.api, servers.addrs[0]).await?;
     let mut random = std::fs::File::open("/dev/urandom").map_err(text)?;
@@ -67,7 +67,7 @@ async fn delete(servers: &Servers) -> Result<(), String> {
     client.delete_range(prefix("deleted/")).await.map(drop).map_err(text)
 }
 
-/// Returns a row of the table.
+/// Measures one system with one value size, and returns the table row.
 async fn measure(args: &Args, api: Api, value_bytes: usize) -> Result<String, String> {
     let dir = lock_and_empty(&args.dir)?;
     let servers = Servers::start(&Plan { history: Some(HISTORY), nodes: 1, ..Plan::new(api, "") }, &dir).await?;
@@ -91,18 +91,18 @@ async fn measure(args: &Args, api: Api, value_bytes: usize) -> Result<String, St
     Ok(format!("| {api} | {value_bytes} | {written} MB | {} MB | {} MB | {} s |", args.megabytes / 2, last.0, last.1))
 }
 
-/// Runs the measurement and prints its figures.
+/// Runs the benchmark and prints the results.
 ///
 /// # Errors
-/// A node does not start, or a request fails.
-#[allow(clippy::print_stdout, reason = "its output is its purpose")]
+/// Returns an error if a node does not start or a request fails.
+#[allow(clippy::print_stdout, reason = "the benchmark prints its results")]
 pub async fn run(args: &Args) -> Result<(), String> {
     check_installed(&args.systems)?;
     if args.systems.contains(&Api::MareeRest) {
-        return Err("this is measured over gRPC".into());
+        return Err("this benchmark supports only gRPC; remove maree-rest from --systems".into());
     }
     println!(
-        "| system | bytes a value | on disk at first | live at the end | on disk at the end | last change after |"
+        "| system | value bytes | initial disk usage | final live data | final disk usage | last change after |"
     );
     println!("|---|--:|--:|--:|--:|--:|");
     for value_bytes in &args.value_bytes {

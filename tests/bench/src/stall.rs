@@ -1,9 +1,11 @@
-//! `maree-db-bench stall`: how long clients of the other nodes cannot write when the leader's file system is frozen.
+//! `maree-db-bench stall`: measures the write outage for clients of the followers when the leader's file system is
+//! frozen.
 //!
-//! Each node's data is on its own file system, in a loop-mounted image. While `fsfreeze` freezes it, every write waits. Needs root.
+//! Each node stores its data on a separate loop-mounted file system. While `fsfreeze` has it frozen, all writes to it
+//! block. Requires root.
 //!
-//! Invariants: a file system is thawed before its node is ended, which could not end otherwise; after a killed run the next one in the same directory
-//! thaws and unmounts what is left.
+//! Invariants: a file system is thawed before its node is stopped, because the node could not exit otherwise. If a run
+//! is killed, the next run in the same directory thaws and unmounts the leftover file systems.
 
 use crate::system::{Api, Client, Plan, Servers, check_installed};
 use bytes::Bytes;
@@ -18,7 +20,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-/// Number of clients, spread over the other nodes.
+/// Number of clients, spread over the followers.
 const CLIENTS: usize = 8;
 /// Time between two writes of a client.
 const WRITE_INTERVAL: Duration = Duration::from_millis(20);
@@ -26,22 +28,22 @@ const WRITE_INTERVAL: Duration = Duration::from_millis(20);
 /// Pause before and after each stall, in which the node catches up.
 const CATCH_UP: Duration = Duration::from_secs(5);
 
-/// Options of the measurement.
+/// Command-line options of the benchmark.
 #[derive(Debug, clap::Args)]
 pub struct Args {
-    /// Systems, in the order in which they have their turns.
+    /// Systems to benchmark, in order.
     #[arg(long, value_delimiter = ',', default_values_t = [Api::Etcd, Api::MareeGrpc], value_enum)]
     pub systems: Vec<Api>,
-    /// Stalls of each system.
+    /// Number of stalls per system.
     #[arg(long, default_value_t = 3, value_parser = RangedU64ValueParser::<usize>::new().range(1..))]
     pub rounds: usize,
-    /// How long the file system stands still.
+    /// Time to keep the file system frozen, in seconds.
     #[arg(long, default_value_t = 8)]
     pub seconds: u64,
-    /// Directory for data and logs, made anew.
+    /// Directory for data and logs. It is emptied before the run.
     #[arg(long, default_value = "target/stall")]
     pub dir: PathBuf,
-    /// Writes all figures as JSON to this file.
+    /// Write all results to this file as JSON.
     #[arg(long)]
     pub json: Option<PathBuf>,
 }
@@ -49,10 +51,10 @@ pub struct Args {
 #[derive(Debug, Serialize)]
 struct Round {
     system: Api,
-    /// Longest time without an acknowledged write, and when it began in the stall.
+    /// Longest interval without an acknowledged write. `gap_began_ms` is its offset from the start of the stall.
     gap_ms: u64,
     gap_began_ms: u64,
-    /// Time until another node says that it leads; `None`: none did during the stall.
+    /// Time until another node reported itself as leader, or `None` if none did during the stall.
     moved_ms: Option<u64>,
     /// Longest time without an acknowledged write after the stall.
     gap_after_ms: u64,
@@ -61,10 +63,11 @@ struct Round {
     p99_ms: f64,
 }
 
-/// Runs it and prints what happened.
+/// Runs the benchmark and prints the results.
 ///
 /// # Errors
-/// No root, a tool is missing, or a cluster does not start. What was measured before is printed all the same.
+/// Returns an error if the process is not root, a tool is missing, or a cluster does not start. Partial results are
+/// still printed.
 pub async fn run(args: &Args) -> Result<(), String> {
     check_installed(&args.systems)?;
     let run_dir = directory::lock(&args.dir)?;
@@ -106,7 +109,7 @@ async fn measure(
     })
     .await?;
     for number in 0..args.rounds {
-        let leader = servers.leader(None).await.ok_or("no node leads")?;
+        let leader = servers.leader(None).await.ok_or("no node reports a leader")?;
         let time = Duration::from_secs(args.seconds);
         let round = round(&servers, leader, &mounts[leader], number, time).await?;
         eprintln!("{system}, stall {}: no write acknowledged for {} ms", number + 1, round.gap_ms);
@@ -115,7 +118,7 @@ async fn measure(
     servers.stop().await
 }
 
-/// One stall of the leader's file system.
+/// Freezes the leader's file system once and measures the effect on clients.
 async fn round(servers: &Servers, leader: usize, disk: &Disk, number: usize, time: Duration) -> Result<Round, String> {
     let load = Load::start(servers, leader, number).await?;
     tokio::time::sleep(CATCH_UP).await;
@@ -125,9 +128,9 @@ async fn round(servers: &Servers, leader: usize, disk: &Disk, number: usize, tim
     disk.freeze().map_err(|error| error.to_string())?;
     let mut moved_ms = None;
     while began.elapsed() < time {
-        // Polled, as an operator would: nodes send no event to wait for.
+        // Poll as an operator would, because nodes send no notification.
         tokio::time::sleep(Duration::from_millis(50)).await;
-        // The frozen node may still say that it leads, or not answer.
+        // Skip the frozen node, which may still report itself as leader or may not respond.
         let other = servers.leader(Some(leader));
         let other = tokio::time::timeout(Duration::from_millis(500), other).await;
         if moved_ms.is_none() && matches!(other, Ok(Some(_))) {
@@ -154,7 +157,7 @@ fn millis(time: Duration) -> u64 {
     u64::try_from(time.as_millis()).unwrap_or(u64::MAX)
 }
 
-/// What all clients measured in some time.
+/// Combined statistics of all clients for one interval.
 struct Window {
     /// When the last write was acknowledged.
     last: Instant,
@@ -186,7 +189,7 @@ struct Load {
 }
 
 impl Load {
-    /// Starts clients of all nodes but `except`. They do not wait for each other.
+    /// Starts independent clients on all nodes other than `except`.
     async fn start(servers: &Servers, except: usize, round: usize) -> Result<Load, String> {
         let window = Arc::new(Mutex::new(Window::from(Instant::now())));
         let stop = Arc::new(AtomicBool::new(false));
@@ -222,7 +225,7 @@ impl Load {
         Ok(Load { window, stop, tasks })
     }
 
-    /// What was measured since the last call, with a gap that is still open.
+    /// Returns and resets the statistics. A gap that is still open is included.
     fn take(&self) -> Window {
         let now = Instant::now();
         let mut window = self.window.lock().expect("not poisoned");
@@ -236,7 +239,7 @@ impl Load {
         let mut window = self.take();
         self.stop.store(true, Ordering::Relaxed);
         while self.tasks.join_next().await.is_some() {}
-        // Writes that still waited count, too; that no more are sent is no gap.
+        // Count the writes that were still in flight, but do not count the time after sending stopped as a gap.
         let rest = self.take();
         window.acknowledged += rest.acknowledged;
         window.failed += rest.failed;
@@ -244,7 +247,7 @@ impl Load {
     }
 }
 
-/// Thaws a disk when it is dropped: its node could not end otherwise.
+/// A guard that thaws a disk on drop. A node cannot exit while its disk is frozen.
 struct Frozen<'a>(&'a Disk);
 
 impl Drop for Frozen<'_> {
@@ -253,10 +256,10 @@ impl Drop for Frozen<'_> {
     }
 }
 
-#[allow(clippy::print_stdout, reason = "its output is its purpose")]
+#[allow(clippy::print_stdout, reason = "the benchmark prints its results")]
 fn print(rounds: &[Round]) {
     println!(
-        "| system | no write acknowledged for, ms | of that from, ms | another node leads after, ms | longest gap afterwards, ms | acknowledged | failed |"
+        "| system | longest write gap, ms | gap start, ms | new leader after, ms | longest gap after the stall, ms | acknowledged | failed |"
     );
     println!("|---|---|---|---|---|---|---|");
     for round in rounds {

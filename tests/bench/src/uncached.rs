@@ -1,7 +1,8 @@
-//! Keeps the nodes' data out of the page cache, as if it were far larger than memory.
+//! Keeps the nodes' data out of the page cache, to simulate a data set much larger than memory.
 //!
-//! Ten times a second the kernel is told to forget the pages of all data files. So a read that a node's own cache cannot answer comes from the disk,
-//! unless the same block was read within the last tenth of a second. No memory limit is needed, which would take other memory of the nodes, too.
+//! A thread evicts the pages of all data files ten times per second. A read that misses a node's own cache therefore
+//! goes to disk, unless the same block was read in the last 100 ms. Unlike a memory limit, this does not affect the
+//! nodes' other memory.
 
 use crate::system::Servers;
 use std::fs::File;
@@ -13,17 +14,18 @@ use std::time::Duration;
 
 const INTERVAL: Duration = Duration::from_millis(100);
 
-/// Works until it is dropped.
+/// A guard that evicts the nodes' data from the page cache until it is dropped.
 pub struct Uncached {
     stop: Option<Sender<()>>,
     thread: Option<JoinHandle<()>>,
 }
 
 impl Uncached {
-    /// Begins with the nodes' present processes.
+    /// Starts evicting pages for the nodes' current processes.
     ///
     /// # Errors
-    /// There can be no thread; or a node maps its data and this process may not have it forgotten, which takes root.
+    /// Returns an error if the thread cannot be spawned, or if a node memory-maps its data and this process cannot
+    /// evict it, which requires root.
     pub fn start(servers: &Servers) -> Result<Uncached, String> {
         let nodes = 0..servers.count();
         let data: Vec<PathBuf> = nodes.map(|node| servers.data_and_log(node).0).collect();
@@ -33,7 +35,7 @@ impl Uncached {
         let (stop, stopped) = mpsc::channel();
         let work = move || {
             while stopped.recv_timeout(INTERVAL) == Err(RecvTimeoutError::Timeout) {
-                // It has worked once. A process that ends is noticed by the measurement.
+                // Ignore errors: eviction has succeeded once, and the benchmark itself detects processes that exit.
                 let _ = forget_all(&data, &pids);
             }
         };
@@ -52,7 +54,7 @@ impl Drop for Uncached {
 }
 
 fn forget_all(data: &[PathBuf], pids: &[u32]) -> Result<(), String> {
-    // Mapped pages first: the kernel forgets no page that is mapped.
+    // Page out mappings first, because the kernel does not evict mapped pages.
     for pid in pids {
         unmap(*pid, data)?;
     }
@@ -60,18 +62,18 @@ fn forget_all(data: &[PathBuf], pids: &[u32]) -> Result<(), String> {
     Ok(())
 }
 
-/// Has the pages of a file, or of all files below a directory, forgotten, but those that are not on disk yet.
+/// Evicts the clean pages of a file, or of all files under a directory.
 fn forget(path: &Path) {
     if path.is_dir() {
         let entries = std::fs::read_dir(path).into_iter().flatten().flatten();
         entries.for_each(|entry| forget(&entry.path()));
     } else if let Ok(file) = File::open(path) {
-        // SAFETY: the descriptor is open; the call takes no memory of this process.
+        // SAFETY: the descriptor is open, and the call takes no pointers.
         unsafe { libc::posix_fadvise(file.as_raw_fd(), 0, 0, libc::POSIX_FADV_DONTNEED) };
     }
 }
 
-/// Has a process's mappings of data files forgotten. It reads them from the disk when it uses them again.
+/// Pages out a process's mappings of data files. The process reads them from disk on the next access.
 fn unmap(pid: u32, data: &[PathBuf]) -> Result<(), String> {
     let maps = std::fs::read_to_string(format!("/proc/{pid}/maps")).unwrap_or_default();
     let mapped = maps.lines().filter_map(|line| mapping(line, data));
@@ -80,7 +82,7 @@ fn unmap(pid: u32, data: &[PathBuf]) -> Result<(), String> {
         return Ok(());
     }
     let failed = |what| format!("{what}: {}", std::io::Error::last_os_error());
-    // SAFETY: the call takes numbers only and returns a new descriptor or -1.
+    // SAFETY: the call takes only integers and returns a new descriptor or -1.
     let fd = unsafe { libc::syscall(libc::SYS_pidfd_open, pid, 0) };
     let Some(fd) = i32::try_from(fd).ok().filter(|fd| *fd >= 0) else {
         return Err(failed("pidfd_open"));
@@ -88,19 +90,20 @@ fn unmap(pid: u32, data: &[PathBuf]) -> Result<(), String> {
     // SAFETY: the descriptor was just opened, and nothing else owns it.
     let fd = unsafe { OwnedFd::from_raw_fd(fd) };
     for one in &mapped {
-        // SAFETY: `one` lives during the call. Its addresses are those of the other process, whose memory keeps its contents.
+        // SAFETY: `one` outlives the call. Its addresses refer to the other process, whose memory contents do not
+        // change.
         let advised = unsafe {
             let (fd, one) = (fd.as_raw_fd(), std::ptr::from_ref(one));
             libc::syscall(libc::SYS_process_madvise, fd, one, 1, libc::MADV_PAGEOUT, 0)
         };
         if advised < 0 {
-            return Err(failed("process_madvise, which takes root"));
+            return Err(failed("process_madvise (requires root)"));
         }
     }
     Ok(())
 }
 
-/// The addresses of a line of `/proc/PID/maps` if it is a mapping of a data file.
+/// Parses a line of `/proc/PID/maps` and returns its address range if it maps a data file.
 fn mapping(line: &str, data: &[PathBuf]) -> Option<libc::iovec> {
     let path = Path::new(&line[line.find('/')?..]);
     if !data.iter().any(|data| path.starts_with(data)) {

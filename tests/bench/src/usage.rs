@@ -1,20 +1,20 @@
-//! Memory, CPU time and disk space of processes and directories, from the kernel.
+//! Reads the memory, CPU and disk usage of processes and directories from the kernel.
 
 use serde::Serialize;
 use std::ops::AddAssign;
 use std::path::Path;
 use std::time::Duration;
 
-/// Memory of a process in KiB. Shared pages count in proportion (PSS), so that processes can be summed.
+/// Memory usage of a process in KiB. Shared pages count proportionally (PSS), so values can be summed across processes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct Memory {
-    /// All of it.
+    /// Total PSS.
     pub pss_kib: u64,
-    /// Of that: anonymous memory, which is heap, stacks and changed data.
+    /// PSS of anonymous memory: the heap, stacks and modified data.
     pub anon_kib: u64,
-    /// Of that: mapped files, which are the executable and its libraries.
+    /// PSS of mapped files: the executable and its libraries.
     pub file_kib: u64,
-    /// Of that: shared memory, which are rings and status boards.
+    /// PSS of shared memory: rings and status pages.
     pub shmem_kib: u64,
 }
 
@@ -28,7 +28,7 @@ impl AddAssign for Memory {
 }
 
 impl Memory {
-    /// Memory of a process; `None`: it has ended.
+    /// Returns the memory usage of a process, or `None` if it has exited.
     pub fn of(pid: u32) -> Option<Memory> {
         let text = std::fs::read_to_string(format!("/proc/{pid}/smaps_rollup")).ok()?;
         Some(Memory {
@@ -39,7 +39,7 @@ impl Memory {
         })
     }
 
-    /// Memory of several processes, without those that have ended.
+    /// Returns the total memory usage of several processes, skipping those that have exited.
     pub fn sum(pids: impl IntoIterator<Item = u32>) -> Memory {
         let mut all = Memory::default();
         for some in pids.into_iter().filter_map(Memory::of) {
@@ -54,12 +54,13 @@ fn field(text: &str, name: &str) -> Option<u64> {
     line.split_whitespace().nth(1)?.parse().ok()
 }
 
-/// Time that a process's threads have run so far, to the nanosecond; `None`: it has ended. Threads that have ended are missing.
+/// Returns the CPU time of a process with nanosecond resolution, or `None` if it has exited. Threads that have exited
+/// are not counted.
 pub fn cpu(pid: u32) -> Option<Duration> {
     let tasks = std::fs::read_dir(format!("/proc/{pid}/task")).ok()?;
     let mut ns = 0;
     for task in tasks.flatten() {
-        // A thread may end meanwhile.
+        // A thread may exit during the scan.
         let text = std::fs::read_to_string(task.path().join("schedstat")).unwrap_or_default();
         let ran = text.split(' ').next().and_then(|ns| ns.parse::<u64>().ok());
         ns += ran.unwrap_or(0);
@@ -67,13 +68,13 @@ pub fn cpu(pid: u32) -> Option<Duration> {
     Some(Duration::from_nanos(ns))
 }
 
-/// Bytes that a process has had read from disks so far; `None`: it has ended.
+/// Returns the number of bytes that a process has read from disk, or `None` if it has exited.
 pub fn disk_read(pid: u32) -> Option<u64> {
     let text = std::fs::read_to_string(format!("/proc/{pid}/io")).ok()?;
     field(&text, "read_bytes:")
 }
 
-/// Disk space of a file, or of all files below a directory; 0 if there is none.
+/// Returns the disk usage of a file or directory tree, or 0 if the path does not exist.
 pub fn disk_bytes(path: &Path) -> u64 {
     use std::os::unix::fs::MetadataExt;
     match path.symlink_metadata() {
@@ -82,7 +83,7 @@ pub fn disk_bytes(path: &Path) -> u64 {
             entries.map(|entry| disk_bytes(&entry.path())).sum()
         }
         Ok(meta) => meta.blocks() * 512,
-        // A file may be deleted meanwhile.
+        // A file may be deleted during the scan.
         Err(_) => 0,
     }
 }

@@ -1,4 +1,4 @@
-//! `maree-db-bench viewers`: what the console costs while people look at it.
+//! `maree-db-bench viewers`: measures the CPU cost of open console pages.
 
 use crate::local::LocalCluster;
 use crate::usage;
@@ -13,25 +13,25 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::task::JoinSet;
 
-/// Somewhat longer than gatewayd takes the cluster for watched.
+/// A delay slightly longer than the time for which gatewayd treats the console as being viewed.
 const WATCHED_FOR: Duration = Duration::from_secs(7);
 
-/// Options of the measurement.
+/// Command-line options of the benchmark.
 #[derive(Debug, clap::Args)]
 pub struct Args {
-    /// Nodes of the cluster.
+    /// Number of nodes in the cluster.
     #[arg(long, default_value_t = 7, value_parser = clap::value_parser!(u8).range(1..=9))]
     pub nodes: u8,
-    /// Open pages, all of them of the first node.
+    /// Number of open console pages, all connected to the first node.
     #[arg(long, default_value_t = 20, value_parser = RangedU64ValueParser::<usize>::new().range(1..=64))]
     pub viewers: usize,
-    /// Seconds with viewers, and as many without, in turn.
+    /// Duration of each measurement in seconds. Measurements with and without viewers alternate.
     #[arg(long, default_value_t = 10, value_parser = clap::value_parser!(u64).range(1..))]
     pub seconds: u64,
-    /// How often each is measured.
+    /// Number of times to run both measurements.
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..))]
     pub rounds: u32,
-    /// Directory for data and logs, made anew.
+    /// Directory for data and logs. It is emptied before the run.
     #[arg(long, default_value = "target/viewers")]
     pub dir: PathBuf,
 }
@@ -39,8 +39,8 @@ pub struct Args {
 /// Runs the rounds and prints a line for each.
 ///
 /// # Errors
-/// The cluster does not start, or a stream of events ends.
-#[allow(clippy::print_stdout, reason = "its output is its purpose")]
+/// Returns an error if the cluster does not start or an event stream closes.
+#[allow(clippy::print_stdout, reason = "the benchmark prints its results")]
 pub async fn run(args: &Args) -> Result<(), String> {
     let to_text = |error: std::io::Error| error.to_string();
     let mut local = LocalCluster::start(args.nodes, &args.dir, "").await?;
@@ -48,7 +48,7 @@ pub async fn run(args: &Args) -> Result<(), String> {
     let time = Duration::from_secs(args.seconds);
     let mut differences = Vec::new();
     for _ in 0..args.rounds {
-        // After a look the nodes go on asking each other each second for a while.
+        // After the console was viewed, the nodes keep polling each other every second for a while.
         tokio::time::sleep(WATCHED_FOR).await;
         let without = cores(cluster, time).await;
         let received = Arc::new(AtomicU64::new(0));
@@ -58,7 +58,7 @@ pub async fn run(args: &Args) -> Result<(), String> {
         }
         let with = cores(cluster, time).await;
         if let Some(ended) = viewers.try_join_next() {
-            return Err(format!("a viewer's stream has ended: {ended:?}"));
+            return Err(format!("a viewer's event stream closed: {ended:?}"));
         }
         viewers.shutdown().await;
         let kilobytes = received.load(Ordering::Relaxed) as f64 / 1000.0 / time.as_secs_f64();
@@ -76,7 +76,8 @@ pub async fn run(args: &Args) -> Result<(), String> {
     cluster.stop_all(Duration::from_secs(20)).map_err(to_text)
 }
 
-/// Processor time of all gateways while time passes, in cores. What the other daemons use without requests differs more than the console costs.
+/// Returns the CPU usage of all gateways over `time`, in cores. The other daemons are excluded, because their idle
+/// usage varies by more than the console costs.
 async fn cores(cluster: &Cluster, time: Duration) -> f64 {
     let used = || {
         let nodes = cluster.nodes.iter();
@@ -88,7 +89,7 @@ async fn cores(cluster: &Cluster, time: Duration) -> f64 {
     used().saturating_sub(before).as_secs_f64() / began.elapsed().as_secs_f64()
 }
 
-/// Reads the stream of events as a page does.
+/// Reads the event stream as a console page does.
 async fn view(node: SocketAddr, received: Arc<AtomicU64>) -> std::io::Result<()> {
     let mut stream = TcpStream::connect(node).await?;
     let request = format!("GET /v1/cluster/events HTTP/1.1\r\nhost: {node}\r\n\r\n");

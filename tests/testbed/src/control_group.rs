@@ -1,7 +1,7 @@
-//! Control groups, which hold processes to a share of the processors, or to little memory. They take root.
+//! Limits the CPU and memory of processes with control groups (cgroups). Requires root.
 //!
-//! Invariant: dropping a [`ControlGroup`] removes it, and moves processes that still run to the group above; the next one removes those of
-//! killed processes.
+//! Invariant: dropping a [`ControlGroup`] moves its remaining processes to the parent cgroup and removes it. Creating
+//! one removes any cgroups that killed runs left behind.
 
 use std::ffi::OsString;
 use std::fs;
@@ -10,33 +10,33 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::{Duration, Instant};
 
-/// Where the kernel's file system of control groups is mounted.
+/// Mount point of the cgroup file system.
 const MOUNT: &str = "/sys/fs/cgroup";
-/// Prefix of every name; the pid of this process and a number follow.
+/// Prefix of every cgroup name. It is followed by this process's pid and a counter.
 const PREFIX: &str = "mdb";
-/// A group that has used its share of so much time waits for the next period. The kernel's default is ten times as long, which would be all that
-/// latencies show.
+/// CPU quota period. A cgroup that has used its quota is throttled until the next period. The kernel's default is ten
+/// times as long and would dominate the measured latencies.
 const PERIOD_US: u32 = 10_000;
-/// Time in which killed processes leave a group.
+/// Maximum time to wait for killed processes to leave a cgroup.
 const LEAVE_LIMIT: Duration = Duration::from_secs(5);
 
-/// What the processes of a group may take together.
+/// Combined resource limits for the processes of a cgroup.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub struct Limits {
-    /// Processors, for example 0.33; `None`: all.
+    /// CPU quota in cores, for example 0.33, or `None` for no limit.
     pub cores: Option<f64>,
-    /// Bytes of memory, with what the kernel keeps of their files; `None`: all.
+    /// Memory limit in bytes, including the page cache, or `None` for no limit.
     pub memory_bytes: Option<u64>,
 }
 
-/// A group: one directory with version 2 of control groups, and one for each controller with version 1.
+/// A cgroup. It has one directory with cgroup v2, and one per controller with cgroup v1.
 pub struct ControlGroup(Vec<PathBuf>);
 
 impl ControlGroup {
-    /// Creates a group without processes.
+    /// Creates an empty cgroup.
     ///
     /// # Errors
-    /// This process may not, or the kernel has no controller for a limit there.
+    /// Returns an error if permission is denied or a required controller is unavailable.
     pub fn new(limits: &Limits) -> io::Result<ControlGroup> {
         static MADE: AtomicU32 = AtomicU32::new(0);
         let number = MADE.fetch_add(1, Ordering::Relaxed);
@@ -47,7 +47,7 @@ impl ControlGroup {
         for (controller, settings) in settings(limits) {
             let (parent, settings) = match parent(mount, &own, controller) {
                 Some(parent) => (parent, settings.first),
-                // Version 2 limits nothing below a group that has processes itself, but below the root.
+                // cgroup v2 cannot set limits under a cgroup that contains processes, except under the root.
                 None => (mount.to_owned(), settings.second),
             };
             remove_stale(&parent);
@@ -68,7 +68,7 @@ impl ControlGroup {
         Ok(group)
     }
 
-    /// Prefix for a command that is to run in the group with all its children; the pid stays the same.
+    /// Returns a command prefix that runs a command and its children in the cgroup, preserving the pid.
     pub fn launcher(&self) -> Vec<OsString> {
         let script = r#"while [ "$1" != -- ]; do echo $$ > "$1/cgroup.procs" || exit; shift; done; shift; exec "$@""#;
         let mut launcher: Vec<OsString> = ["sh", "-c", script, "sh"].map(OsString::from).into();
@@ -77,10 +77,10 @@ impl ControlGroup {
         launcher
     }
 
-    /// Moves a process into the group, without its children.
+    /// Moves a process, but not its existing children, into the cgroup.
     ///
     /// # Errors
-    /// It has ended.
+    /// Returns an error if the process has exited.
     pub fn add(&self, pid: u32) -> io::Result<()> {
         let mut dirs = self.0.iter();
         dirs.try_for_each(|dir| fs::write(dir.join("cgroup.procs"), pid.to_string()))
@@ -93,10 +93,10 @@ impl Drop for ControlGroup {
         for dir in &self.0 {
             let inside = fs::read_to_string(dir.join("cgroup.procs")).unwrap_or_default();
             for pid in inside.lines() {
-                // It fails if the process has ended.
+                // The process may have exited already.
                 let _ = fs::write(dir.join("../cgroup.procs"), pid);
             }
-            // Processes that were killed are there until the kernel is done with them.
+            // Killed processes remain in the cgroup until the kernel has cleaned them up.
             while fs::remove_dir(dir).is_err_and(|error| error.kind() == io::ErrorKind::ResourceBusy)
                 && Instant::now() < end
             {
@@ -106,13 +106,13 @@ impl Drop for ControlGroup {
     }
 }
 
-/// Files and what is written to them, for both versions of control groups.
+/// Control files and their values, for cgroup v1 and v2.
 struct Settings {
     first: Vec<(&'static str, String)>,
     second: Vec<(&'static str, String)>,
 }
 
-/// The controllers that limits need.
+/// Returns the controllers and settings that enforce `limits`.
 fn settings(limits: &Limits) -> Vec<(&'static str, Settings)> {
     let cpu = limits.cores.map(|cores| {
         let quota = (cores * f64::from(PERIOD_US)).round();
@@ -128,7 +128,7 @@ fn settings(limits: &Limits) -> Vec<(&'static str, Settings)> {
     cpu.into_iter().chain(memory).collect()
 }
 
-/// The group of this process for a controller of version 1: what limits it limits those below, too.
+/// Returns this process's cgroup for a v1 controller. Its limits also apply to its child cgroups.
 fn parent(mount: &Path, own: &str, controller: &str) -> Option<PathBuf> {
     own.lines().find_map(|line| {
         let (_, rest) = line.split_once(':')?;
@@ -138,7 +138,7 @@ fn parent(mount: &Path, own: &str, controller: &str) -> Option<PathBuf> {
     })
 }
 
-/// Removes the groups of processes that have ended.
+/// Removes cgroups whose creating process has exited.
 fn remove_stale(parent: &Path) {
     for entry in fs::read_dir(parent).into_iter().flatten().flatten() {
         let name = entry.file_name();

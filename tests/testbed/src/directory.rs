@@ -1,21 +1,22 @@
-//! The directory of a run, for data and logs: locked by one run at a time, and emptied only if a run has created it.
+//! Manages a run's directory for data and logs. One run at a time can lock it, and it is emptied only if a run created
+//! it.
 //!
-//! Invariants: files that no run has created are never deleted, nor those that a run still uses. The marker is also the lock and is never
-//! deleted, so that a run that is killed while it empties the directory leaves one that the next run can use.
+//! Invariants: files are never deleted if no run created them or if a run still uses them. The marker file doubles as
+//! the lock and is never deleted, so the directory remains usable if a run is killed while emptying it.
 
 use std::fs::{self, File, TryLockError};
 use std::io::{self, Read, Seek, Write};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-/// The file that marks the directory of a run. The current run has locked it and written its pid to it.
+/// Name of the file that marks a run directory. The current run locks it and writes its pid to it.
 pub const MARKER: &str = "made-by-maree-db-bench";
 /// The marker that earlier versions of the demo wrote.
 const OLD_MARKER: &str = "made-by-demo";
-/// Longest wait for the lock, which tasks and processes of a run that has just ended may still hold.
+/// Maximum time to wait for the lock, which tasks and processes of a run that just finished may still hold.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// A directory that is locked while the value lives; drop it after everything that uses the directory.
+/// A directory that stays locked until this value is dropped. Drop it after everything that uses the directory.
 #[derive(Debug)]
 pub struct RunDirectory {
     dir: PathBuf,
@@ -23,15 +24,15 @@ pub struct RunDirectory {
 }
 
 impl RunDirectory {
-    /// Its absolute path.
+    /// Returns the absolute path of the directory.
     pub fn path(&self) -> &Path {
         &self.dir
     }
 
-    /// Deletes everything in it but the marker.
+    /// Deletes everything in the directory except the marker.
     ///
     /// # Errors
-    /// The path that could not be read or deleted.
+    /// Returns an error that names the path that could not be read or deleted.
     pub fn empty(&self) -> Result<(), String> {
         for entry in fs::read_dir(&self.dir).map_err(|error| with_path(&self.dir, &error))? {
             let entry = entry.map_err(|error| with_path(&self.dir, &error))?;
@@ -43,20 +44,21 @@ impl RunDirectory {
     }
 }
 
-/// Creates `dir`, or empties the one of an earlier run, and locks it.
+/// Creates and locks `dir`, and deletes any contents left by an earlier run.
 ///
 /// # Errors
-/// It has files that no run has created, another run uses it, or it cannot be created or emptied; the message has the remedy.
+/// Returns an error if the directory contains files that no run created, is in use by another run, or cannot be created
+/// or emptied. In the first two cases, the message includes a remedy.
 pub fn lock_and_empty(dir: &Path) -> Result<RunDirectory, String> {
     let directory = lock(dir)?;
     directory.empty()?;
     Ok(directory)
 }
 
-/// [`lock_and_empty`] without emptying, for callers that have to unmount something before [`RunDirectory::empty`].
+/// Creates and locks `dir` without emptying it, for callers that must unmount something before [`RunDirectory::empty`].
 ///
 /// # Errors
-/// Those of [`lock_and_empty`].
+/// See [`lock_and_empty`].
 pub fn lock(dir: &Path) -> Result<RunDirectory, String> {
     lock_within(dir, LOCK_TIMEOUT)
 }
@@ -66,8 +68,7 @@ fn lock_within(dir: &Path, limit: Duration) -> Result<RunDirectory, String> {
     fs::create_dir_all(&dir).map_err(|error| with_path(&dir, &error))?;
     if !is_of_runs(&dir).map_err(|error| with_path(&dir, &error))? {
         return Err(format!(
-            "{} holds files that no run of this program made, and would be emptied: name another directory with --dir, or \
-             remove it yourself",
+            "{} contains files that this program did not create, so it was not emptied; choose another directory with --dir, or remove this one yourself",
             dir.display()
         ));
     }
@@ -80,12 +81,12 @@ fn lock_within(dir: &Path, limit: Duration) -> Result<RunDirectory, String> {
         .open(&path)
         .map_err(|error| with_path(&path, &error))?;
     lock_file_within(&mut lock, &dir, limit)?;
-    // The pid is only for another run's message.
+    // The pid is used only in the error message of a competing run.
     let _ = lock.set_len(0).and_then(|()| lock.rewind()).and_then(|()| writeln!(lock, "{}", std::process::id()));
     Ok(RunDirectory { dir, _lock: lock })
 }
 
-/// Whether an earlier run has created it, or it is empty.
+/// Returns whether `dir` is empty or was created by an earlier run.
 fn is_of_runs(dir: &Path) -> io::Result<bool> {
     let marked = [MARKER, OLD_MARKER].iter().any(|marker| dir.join(marker).is_file());
     Ok(marked || fs::read_dir(dir)?.next().is_none())
@@ -99,7 +100,7 @@ fn lock_file_within(lock: &mut File, dir: &Path, limit: Duration) -> Result<(), 
             Err(TryLockError::Error(error)) => return Err(with_path(dir, &error)),
             Err(TryLockError::WouldBlock) if Instant::now() >= end => {
                 return Err(format!(
-                    "another run uses {}{}: wait for its end, or name another directory with --dir",
+                    "another run is using {}{}; wait for it to finish, or choose another directory with --dir",
                     dir.display(),
                     holder(lock)
                 ));
@@ -109,7 +110,7 @@ fn lock_file_within(lock: &mut File, dir: &Path, limit: Duration) -> Result<(), 
     }
 }
 
-/// The pid in the marker as text for a message; empty if there is none.
+/// Formats the pid in the marker for an error message. Returns an empty string if there is none.
 fn holder(lock: &mut File) -> String {
     let mut text = String::new();
     lock.rewind()
@@ -120,7 +121,7 @@ fn holder(lock: &mut File) -> String {
 }
 
 fn remove(entry: &fs::DirEntry) -> io::Result<()> {
-    // A link is removed, not the directory that it leads to.
+    // For a symlink, remove the link and not its target.
     if entry.file_type()?.is_dir() { fs::remove_dir_all(entry.path()) } else { fs::remove_file(entry.path()) }
 }
 

@@ -1,6 +1,8 @@
-//! A file system for each node's data, in a loop-mounted image. It can be frozen (`fsfreeze`) or filled without affecting other nodes.
+//! Gives a node its own loop-mounted file system, which can be frozen (`fsfreeze`) or filled without affecting other
+//! nodes.
 //!
-//! Invariant: dropping a [`Disk`] thaws and unmounts it; after a killed run the next one in the same directory does that.
+//! Invariant: dropping a [`Disk`] thaws and unmounts it. If a run is killed, the next run in the same directory does
+//! so.
 
 use nix::fcntl::{FallocateFlags, fallocate};
 use nix::sys::statvfs::statvfs;
@@ -9,7 +11,7 @@ use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
-/// Size of the image, a sparse file; nodes need a tenth.
+/// Size of the sparse image file. A node needs about a tenth of it.
 const IMAGE_BYTES: u64 = 1 << 30;
 const BALLAST: &str = "ballast";
 
@@ -32,7 +34,7 @@ fn tool(name: &str, arguments: &[&dyn AsRef<std::ffi::OsStr>]) -> io::Result<()>
 }
 
 impl Disk {
-    /// Whether this process can create one; tried in `dir`.
+    /// Returns whether this process can create a [`Disk`], by trying to create one in `dir`.
     pub fn is_available(dir: &Path) -> bool {
         let try_in = dir.join(format!("try-{}", std::process::id()));
         let works = nix::unistd::geteuid().is_root()
@@ -43,10 +45,10 @@ impl Disk {
         works
     }
 
-    /// Creates an image and mounts it at `at`.
+    /// Creates an image and mounts it at `mount_path`.
     ///
     /// # Errors
-    /// A permission or a tool is missing.
+    /// Returns an error if permission is denied or a tool is missing.
     pub fn new(image: &Path, at: &Path) -> io::Result<Disk> {
         Disk::sized(image, at, IMAGE_BYTES)
     }
@@ -54,24 +56,24 @@ impl Disk {
     fn sized(image: &Path, at: &Path, bytes: u64) -> io::Result<Disk> {
         fs::create_dir_all(at)?;
         File::create(image)?.set_len(bytes)?;
-        // No reserved blocks: the nodes run as root and could use them.
+        // Reserve no blocks, because the nodes run as root and could use them.
         tool("mkfs.ext4", &[&"-q", &"-m", &"0", &image])?;
         tool("mount", &[&"-o", &"loop", &image, &at])?;
         Ok(Disk { at: at.to_owned() })
     }
 
-    /// Freezes it: every write waits until it is thawed.
+    /// Freezes the file system. All writes block until it is thawed.
     ///
     /// # Errors
-    /// It is frozen already.
+    /// Returns an error if it is already frozen.
     pub fn freeze(&self) -> io::Result<()> {
         tool("fsfreeze", &[&"-f", &self.at])
     }
 
-    /// Thaws it: writes go on.
+    /// Thaws the file system, so that writes resume.
     ///
     /// # Errors
-    /// It is not frozen.
+    /// Returns an error if it is not frozen.
     pub fn thaw(&self) -> io::Result<()> {
         tool("fsfreeze", &[&"-u", &self.at])
     }
@@ -79,14 +81,15 @@ impl Disk {
     /// Fills the disk until `left` bytes are free.
     ///
     /// # Errors
-    /// The disk cannot be written, except because it is full.
+    /// Returns an error if a write fails for any reason other than a full disk.
     pub fn fill(&self, left: u64) -> io::Result<()> {
         let mut ballast = File::options().create(true).append(true).open(self.at.join(BALLAST))?;
         let state = statvfs(&self.at)?;
         let free = state.blocks_free() * state.fragment_size();
         let most = i64::try_from(free.saturating_sub(left + (4 << 20))).unwrap_or(0);
         if most > 0 {
-            // First all but 4 MiB, some of which the file system may need itself; then the rest in small pieces.
+            // Allocate all but 4 MiB first, since the file system may need some space itself. Then write the rest in
+            // small chunks.
             let _ = fallocate(&ballast, FallocateFlags::FALLOC_FL_KEEP_SIZE, 0, most);
             ballast.set_len(u64::try_from(most).unwrap_or(0))?;
         }
@@ -105,15 +108,15 @@ impl Disk {
         }
     }
 
-    /// Frees what [`Disk::fill`] has filled.
+    /// Frees the space that [`Disk::fill`] allocated.
     pub fn free(&self) {
-        // It fails if there is no ballast.
+        // The ballast file may not exist.
         let _ = fs::remove_file(self.at.join(BALLAST));
     }
 
     /// Thaws and frees the disk.
     pub fn heal(&self) {
-        // It fails if the disk is not frozen.
+        // The disk may not be frozen.
         let _ = self.thaw();
         self.free();
     }
@@ -125,15 +128,15 @@ impl Drop for Disk {
     }
 }
 
-/// Processes that still use the file system keep it until they end.
+/// Thaws and lazily unmounts a file system. Processes that still use it keep it alive until they exit.
 fn unmount(at: &Path) {
     let _ = tool("fsfreeze", &[&"-u", &at]);
     let _ = tool("umount", &[&"-l", &at]);
 }
 
-/// Unmounts the images below `dir` that an earlier run has left mounted. Other file systems there stay mounted.
+/// Unmounts the images under `dir` that an earlier run left mounted. Other file systems stay mounted.
 pub fn unmount_stale(dir: &Path) {
-    // Without it there was no earlier run.
+    // If the directory does not exist, there was no earlier run.
     let Ok(dir) = dir.canonicalize() else { return };
     let mounts = fs::read_to_string("/proc/self/mounts").unwrap_or_default();
     for at in mounted_images(&mounts, &dir, backing_file) {
@@ -141,13 +144,13 @@ pub fn unmount_stale(dir: &Path) {
     }
 }
 
-/// The file behind a loop device.
+/// Returns the backing file of a loop device.
 fn backing_file(device: &str) -> Option<PathBuf> {
     let name = device.strip_prefix("/dev/")?;
     Some(fs::read_to_string(format!("/sys/block/{name}/loop/backing_file")).ok()?.trim_end().into())
 }
 
-/// The mount points of the devices whose backing file is below `dir`.
+/// Returns the mount points of the devices whose backing file is under `dir`.
 fn mounted_images(mounts: &str, dir: &Path, backing_file: impl Fn(&str) -> Option<PathBuf>) -> Vec<PathBuf> {
     let mount_point = |line: &str| {
         let mut fields = line.split(' ');
@@ -179,7 +182,7 @@ mod tests {
     fn a_full_disk_takes_no_write_until_it_is_freed() {
         let dir = tempfile::tempdir().unwrap();
         if !Disk::is_available(dir.path()) {
-            eprintln!("SKIPPED: no right to mount");
+            eprintln!("SKIPPED: no permission to mount file systems");
             return;
         }
         let at = dir.path().join("data");

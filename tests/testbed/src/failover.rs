@@ -1,4 +1,4 @@
-//! Failures of a daemon or a node under load, and how long they delay clients' writes.
+//! Injects daemon and node failures under load, and measures how long they delay client writes.
 
 use crate::cluster::{Cluster, DaemonName, Node};
 use crate::http::json_u64;
@@ -7,7 +7,7 @@ use nix::sys::signal::Signal;
 use serde::Serialize;
 use std::time::{Duration, Instant};
 
-/// The node whose daemon fails, by its role in the meta group.
+/// Selects the node whose daemon fails by its role in the meta group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Role {
@@ -17,36 +17,38 @@ pub enum Role {
     Follower,
 }
 
-/// What one failure did to the clients and the cluster.
+/// The effect of one failure on the clients and the cluster.
 #[derive(Clone, Debug, Serialize)]
 pub struct Round {
-    /// The daemon that failed; `the node`: all of them.
+    /// The daemon that failed, or `the node` if the whole node was killed.
     pub daemon: DaemonName,
-    /// Whether that node led.
+    /// Role of the affected node.
     #[serde(rename = "place")]
     pub role: Role,
-    /// Name of that node.
+    /// Name of the affected node.
     pub node: String,
-    /// Longest delay of a write for each client after the failure, in microseconds; writes that still wait at the end count with their age.
+    /// Longest write delay of each client after the failure, in microseconds. Writes that are still pending at the end
+    /// count with their delay so far.
     pub stalls_us: Vec<u64>,
     /// Requests that failed in the round.
     pub failed: usize,
-    /// Term of the meta group before and after.
+    /// Term of the meta group before and after the failure.
     pub term: (u64, u64),
-    /// Leader before and after.
+    /// Leader before and after the failure.
     pub leader: (String, String),
-    /// The node's count of that daemon's restarts, after the round.
+    /// The daemon's restart count after the round, as reported by the node.
     pub restarts: u64,
-    /// Milliseconds until the daemon had a new pid, or, after the end of a whole node, until the cluster was healthy.
+    /// Time in milliseconds until the daemon had a new pid or, if the whole node was killed, until the cluster was
+    /// healthy.
     pub restart_ms: u64,
 }
 
 impl Round {
-    /// The longest delay of any client.
+    /// Returns the longest delay of any client.
     pub fn stall(&self) -> Duration {
         Duration::from_micros(self.stalls_us.iter().copied().max().unwrap_or(0))
     }
-    /// Whether the round changed neither the leader nor the term.
+    /// Returns whether both the leader and the term are unchanged.
     pub fn kept_leader(&self) -> bool {
         self.term.0 == self.term.1 && self.leader.0 == self.leader.1
     }
@@ -55,9 +57,9 @@ impl Round {
 /// How a daemon fails.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Failure {
-    /// It is killed with SIGKILL.
+    /// The daemon is killed with SIGKILL.
     Crash,
-    /// It is stopped with SIGSTOP, which its supervisor has to notice.
+    /// The daemon is stopped with SIGSTOP, which its supervisor must detect.
     Hang,
 }
 
@@ -82,19 +84,21 @@ async fn await_quick_writes(load: &Load, limit: Duration) -> Result<(), String> 
         }
         if began.elapsed() > limit {
             return Err(format!(
-                "writes still take longer than {caught_up:?} after {limit:?}: this machine or its disk is busy; fewer writes may help (--rate)"
+                "writes still take longer than {caught_up:?} after waiting {limit:?}: this machine or its disk is busy; try a lower --rate"
             ));
         }
     }
 }
 
-/// Writes of each client that end a round when they are acknowledged: those of ten seconds, but two to eight.
+/// Returns the number of acknowledged writes per client that complete a round: ten seconds' worth, clamped to between
+/// two and eight.
 fn writes_per_client(plan: &Plan) -> u64 {
     (10 * u64::from(plan.rate) / plan.clients.max(1) as u64).clamp(2, 8)
 }
 
-/// Waits until each `counted` client has [`writes_per_client`] more writes acknowledged, so that none from the time of the failure still waits.
-/// Clients that ended with an error are skipped. `false`: it takes until `end`.
+/// Waits until each `counted` client has [`writes_per_client`] more acknowledged writes, so that no write from the time
+/// of the failure is still pending. Skips clients that stopped with an error. Returns `false` if `deadline` passes
+/// first.
 async fn writes_resume(load: &Load, end: Instant, counted: impl Fn(usize) -> bool) -> bool {
     let (before, more) = (load.acknowledged_by_client(), writes_per_client(load.plan()));
     while !all_advanced(&before, &load.acknowledged_by_client(), more, &counted) {
@@ -106,7 +110,8 @@ async fn writes_resume(load: &Load, end: Instant, counted: impl Fn(usize) -> boo
     true
 }
 
-/// Whether each `counted` client has `more` writes acknowledged than `before`; `None`: it has ended.
+/// Returns whether each `counted` client has at least `more` additional acknowledged writes since `before`. Clients
+/// that have stopped are `None` and are skipped.
 fn all_advanced(before: &[Option<u64>], now: &[Option<u64>], more: u64, counted: impl Fn(usize) -> bool) -> bool {
     let mut clients = before.iter().zip(now).enumerate();
     clients.all(|(client, both)| match both {
@@ -115,7 +120,8 @@ fn all_advanced(before: &[Option<u64>], now: &[Option<u64>], more: u64, counted:
     })
 }
 
-/// Lets a daemon fail, and waits until it and the writes are back. Returns the milliseconds until its restart, and each client's longest delay.
+/// Injects a daemon failure, and waits until the daemon has restarted and writes have resumed. Returns the restart time
+/// in milliseconds and each client's longest delay.
 async fn strike(
     node: &Node,
     load: &Load,
@@ -129,13 +135,13 @@ async fn strike(
         Failure::Hang => Signal::SIGSTOP,
     };
     let failed_at = Instant::now();
-    let pid = node.signal_daemon(daemon, signal).ok_or_else(|| format!("{}: {daemon} does not run", node.name))?;
+    let pid = node.signal_daemon(daemon, signal).ok_or_else(|| format!("{}: {daemon} is not running", node.name))?;
     node.await_restart(daemon, pid, limit).await?;
     let restart_ms = u64::try_from(failed_at.elapsed().as_millis()).unwrap_or(u64::MAX);
     // The round lasts at least 700 ms.
     if !writes_resume(load, failed_at + limit, |_| true).await {
         return Err(format!(
-            "writes of all clients do not flow {limit:?} after {daemon} of {} was struck\n{}",
+            "some clients did not resume writing within {limit:?} after the failure of {daemon} on {}\n{}",
             node.name,
             node.log_tail()
         ));
@@ -145,23 +151,23 @@ async fn strike(
     Ok((restart_ms, stalls_us))
 }
 
-/// What one failure did to a cluster in BFT mode.
+/// The effect of one failure on a cluster in BFT mode.
 #[derive(Clone, Debug, Serialize)]
 pub struct BftRound {
     /// The daemon that failed.
     pub daemon: DaemonName,
-    /// Name of its node.
+    /// Name of the affected node.
     pub node: String,
     /// Longest delay of a write for each client, in microseconds.
     pub stalls_us: Vec<u64>,
-    /// Rounds of votes that decided no block, as the next node has counted them.
+    /// Number of voting rounds that decided no block, as counted by the next node.
     pub rounds_failed: u64,
 }
 
-/// As [`fail_daemon`], for the validator at this place of a cluster in BFT mode.
+/// Like [`fail_daemon`], but for the validator at `index` in a BFT cluster.
 ///
 /// # Errors
-/// The daemon did not come back, or the cluster did not become healthy again, in 30 s.
+/// Returns an error if the daemon does not restart or the cluster does not become healthy within 30 s.
 pub async fn fail_validator(
     cluster: &Cluster,
     load: &Load,
@@ -188,10 +194,10 @@ pub async fn fail_validator(
     })
 }
 
-/// Lets a daemon fail under `load`, and waits until it and all clients' writes work again.
+/// Injects a daemon failure under `load`, and waits until the daemon has restarted and all clients can write again.
 ///
 /// # Errors
-/// The daemon did not come back, or the cluster did not become healthy again, in 30 s.
+/// Returns an error if the daemon does not restart or the cluster does not become healthy within 30 s.
 pub async fn fail_daemon(
     cluster: &Cluster,
     load: &Load,
@@ -202,7 +208,7 @@ pub async fn fail_daemon(
     let limit = Duration::from_secs(30);
     cluster.await_healthy(limit).await?;
     await_steady_state(cluster, load, limit).await?;
-    let leader = cluster.leader().await.ok_or("nobody knows a leader")?;
+    let leader = cluster.leader().await.ok_or("no node reports a leader")?;
     let at = match role {
         Role::Leader => leader,
         Role::Follower => (leader + 1) % cluster.nodes.len(),
@@ -236,15 +242,15 @@ pub async fn fail_daemon(
     })
 }
 
-/// Kills the leader's whole node, waits until writes flow through the others, and starts it again.
+/// Kills the entire leader node, waits until writes resume through the other nodes, and restarts it.
 ///
 /// # Errors
-/// No new leader, or no healthy cluster, in 30 s.
+/// Returns an error if no new leader is elected or the cluster does not become healthy within 30 s.
 pub async fn kill_leader_node(cluster: &mut Cluster, load: &Load) -> Result<Round, String> {
     let limit = Duration::from_secs(30);
     cluster.await_healthy(limit).await?;
     await_steady_state(cluster, load, limit).await?;
-    let at = cluster.leader().await.ok_or("nobody knows a leader")?;
+    let at = cluster.leader().await.ok_or("no node reports a leader")?;
     let count = cluster.nodes.len();
     let watcher = (at + 1) % count;
     let before = cluster.nodes[watcher].get_json("/v1/cluster").await?;
@@ -252,11 +258,11 @@ pub async fn kill_leader_node(cluster: &mut Cluster, load: &Load) -> Result<Roun
     load.take_longest_delays();
     let failed_at = Instant::now();
     cluster.nodes[at].kill9().map_err(|error| error.to_string())?;
-    // Client `n` uses node `n % count`; those of the dead node cannot write.
+    // Client `n` uses node `n % count`. Clients of the killed node cannot write.
     let counted = |client: usize| client % count != at;
     if !writes_resume(load, failed_at + limit, counted).await {
         return Err(format!(
-            "writes of the others' clients do not flow {limit:?} after {} was killed",
+            "clients of the other nodes did not resume writing within {limit:?} after {} was killed",
             cluster.nodes[at].name
         ));
     }
@@ -286,11 +292,11 @@ pub async fn kill_leader_node(cluster: &mut Cluster, load: &Load) -> Result<Roun
     })
 }
 
-/// Rounds as a table, one line for each.
+/// Formats the rounds as a table with one line per round.
 pub fn table(rounds: &[Round]) -> String {
     let mut text = format!(
         "  {:<12} {:<7} {:>9} {:>11} {:>7} {:>12} {:>17} {:>9}\n",
-        "killed", "node", "back in", "stall max", "failed", "term", "leader", "restarts"
+        "killed", "node", "recovery", "max stall", "failed", "term", "leader", "restarts"
     );
     for round in rounds {
         text += &format!(
@@ -308,12 +314,12 @@ pub fn table(rounds: &[Round]) -> String {
     text
 }
 
-/// Median and maximum, in milliseconds, of the clients' longest delays in these rounds.
+/// Returns the median and maximum of the clients' longest delays in `rounds`, in milliseconds.
 pub fn median_and_max_stall_ms(rounds: &[&Round]) -> (f64, f64) {
     median_and_max_ms(rounds.iter().flat_map(|round| &round.stalls_us))
 }
 
-/// The same of any delays in microseconds.
+/// Returns the median and maximum of `delays_us`, in milliseconds.
 pub fn median_and_max_ms<'a>(delays_us: impl Iterator<Item = &'a u64>) -> (f64, f64) {
     let mut all: Vec<u64> = delays_us.copied().collect();
     all.sort_unstable();
@@ -330,7 +336,7 @@ mod tests {
         let before = [Some(10), Some(20), None, Some(5)];
         let all = |_| true;
         let now = [Some(18), Some(100), None, Some(5)];
-        assert!(!all_advanced(&before, &now, 8, all), "the last one waits");
+        assert!(!all_advanced(&before, &now, 8, all), "the last client has not advanced");
         assert!(all_advanced(&before, &now, 8, |client| client != 3));
         let ended = [Some(18), Some(28), None, None];
         assert!(all_advanced(&before, &ended, 8, all));

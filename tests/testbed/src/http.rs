@@ -1,4 +1,4 @@
-//! A small HTTP/1.1 client whose callers can tell an error response from a lost connection.
+//! A small HTTP/1.1 client that distinguishes error responses from lost connections.
 
 use bytes::Bytes;
 use http::{Method, Request, StatusCode};
@@ -8,15 +8,15 @@ use hyper_util::rt::TokioIo;
 use std::net::SocketAddr;
 use std::time::Duration;
 
-/// One keep-alive connection to a node's REST port, opened when it is needed.
+/// A keep-alive connection to a node's REST port, opened on demand.
 pub struct Client {
     addr: SocketAddr,
     connection: Option<SendRequest<Full<Bytes>>>,
-    /// What the connection's requests carry.
+    /// The `Authorization` header for requests on this connection.
     authorization: Option<http::HeaderValue>,
 }
 
-/// A whole HTTP response.
+/// A complete HTTP response.
 #[derive(Debug)]
 pub struct Response {
     /// HTTP status code.
@@ -28,35 +28,35 @@ pub struct Response {
 }
 
 impl Response {
-    /// The body as JSON; `Null` when it is not JSON.
+    /// Parses the body as JSON. Returns `Null` if it is not valid JSON.
     pub fn json(&self) -> serde_json::Value {
         serde_json::from_slice(&self.body).unwrap_or(serde_json::Value::Null)
     }
 }
 
-/// Why there is no response.
+/// The reason why a request received no response.
 #[derive(Debug)]
 pub enum RequestError {
     /// No connection could be opened.
     Connect(std::io::Error),
-    /// The connection ended before the response was complete.
+    /// The connection closed before the response was complete.
     ConnectionLost(String),
-    /// No response came in time.
+    /// The request timed out.
     TimedOut,
 }
 impl std::fmt::Display for RequestError {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
-            RequestError::Connect(error) => write!(f, "no connection: {error}"),
+            RequestError::Connect(error) => write!(f, "cannot connect: {error}"),
             RequestError::ConnectionLost(why) => write!(f, "connection lost: {why}"),
-            RequestError::TimedOut => write!(f, "no answer in time"),
+            RequestError::TimedOut => write!(f, "request timed out"),
         }
     }
 }
 impl std::error::Error for RequestError {}
 
 impl Client {
-    /// A client of the node at `addr`; connects at the first request.
+    /// Creates a client for the node at `addr`. It connects on the first request.
     pub fn new(addr: SocketAddr) -> Self {
         Client { addr, connection: None, authorization: None }
     }
@@ -101,7 +101,7 @@ impl Client {
             let response = self
                 .connection
                 .as_mut()
-                .expect("it is open")
+                .expect("the connection was opened above")
                 .send_request(request)
                 .await
                 .map_err(|error| RequestError::ConnectionLost(error.to_string()))?;
@@ -117,12 +117,13 @@ impl Client {
         result
     }
 
-    /// `GET path` with a timeout of five seconds.
+    /// Sends `GET path` with a timeout of five seconds.
     pub async fn get(&mut self, path: &str) -> Result<Response, RequestError> {
         self.request(Method::GET, path, &[], Bytes::new(), Duration::from_secs(5)).await
     }
 
-    /// `POST /v1/cluster/finalize`: whether the cluster is at its highest level, from which on its members can change.
+    /// Sends `POST /v1/cluster/finalize`. Returns whether the cluster is at its highest format level, which allows
+    /// membership changes.
     pub async fn finalize(&mut self) -> bool {
         let path = "/v1/cluster/finalize";
         let limit = Duration::from_secs(5);
@@ -131,14 +132,15 @@ impl Client {
         answer.is_ok_and(|answer| answer.json() == serde_json::json!({"jobs": []}))
     }
 
-    /// `PUT /v1/kv/{key}` with a timeout of ten seconds. `key` is in its percent-encoded form.
+    /// Sends `PUT /v1/kv/{key}` with a timeout of ten seconds. `key` must be percent-encoded.
     pub async fn put(&mut self, key: &str, value: &[u8]) -> Result<Response, RequestError> {
         self.request(Method::PUT, &format!("/v1/kv/{key}"), &[], Bytes::copy_from_slice(value), Duration::from_secs(10))
             .await
     }
 }
 
-/// A number of the public JSON, where large ones are strings; `None`: it is neither.
+/// Reads an integer from the public JSON API, which encodes large integers as strings. Returns `None` if the value is
+/// neither an integer nor a numeric string.
 pub fn json_u64(value: &serde_json::Value) -> Option<u64> {
     value.as_u64().or_else(|| value.as_str()?.parse().ok())
 }

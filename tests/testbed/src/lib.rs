@@ -1,19 +1,19 @@
-//! Real clusters on one machine, for tests, the chaos runner, benchmarks and the demo.
+//! Runs real clusters on one machine for tests, the chaos runner, benchmarks and the demo.
 //!
-//! Everything here sees nodes as their users do: as processes that take signals, and through the public API.
+//! This crate interacts with nodes only as users do: through process signals and the public API.
 //!
-//! - [`cluster`]: writes the configurations of some nodes, starts them, and waits until they are healthy.
-//! - [`net`]: puts each node into a network namespace, so that the links between them can be cut, delayed or narrowed (needs root).
-//! - [`control_group`]: holds nodes to a share of the processors, or to little memory (needs root).
-//! - [`disk`]: gives a node a file system of its own, which can be frozen or filled (needs root).
-//! - [`load`]: a constant load of writes, and the check that none of them was lost or applied twice.
-//! - [`failover`]: daemons and nodes that fail under such a load.
-//! - [`http`]: the HTTP client that tests and loads use.
-//! - [`tls`]: TLS and users for nodes, and how the clients here reach a node that has them.
-//! - [`directory`]: the directory of a run, which no other run uses or empties meanwhile.
-//! - [`process`]: child processes that end with this one.
+//! - [`cluster`] configures nodes, starts them, and waits until they are healthy.
+//! - [`net`] runs each node in a network namespace, so that links can be cut, delayed or throttled (requires root).
+//! - [`control_group`] limits the CPU and memory of nodes (requires root).
+//! - [`disk`] gives a node its own file system, which can be frozen or filled (requires root).
+//! - [`load`] generates a constant write load and verifies that no write was lost or applied twice.
+//! - [`failover`] injects daemon and node failures under that load.
+//! - [`http`] provides the HTTP client for tests and load generators.
+//! - [`tls`] sets up TLS and users on nodes, and the matching client settings.
+//! - [`directory`] locks a run's directory, so that no other run uses or empties it.
+//! - [`process`] spawns child processes that die with this process.
 //!
-//! Three nodes, one write:
+//! This example starts three nodes and writes a key:
 //!
 //! ```no_run
 //! # async fn example() -> Result<(), Box<dyn std::error::Error>> {
@@ -34,7 +34,7 @@
 //! # }
 //! ```
 //!
-//! The nodes end when `cluster` is dropped, and with this process, however it ends.
+//! The nodes are killed when `cluster` is dropped or when this process exits for any reason.
 
 pub mod cluster;
 pub mod control_group;

@@ -1,9 +1,9 @@
-//! A constant load of writes, and the check that no acknowledged write was lost and none was applied twice.
+//! Generates a constant write load, and verifies that no acknowledged write was lost or applied twice.
 //!
-//! Each client writes keys of its own, each key once, at a fixed rate in an open loop: a write that waits does not
-//! delay the time at which the next one is due, so a stall shows with its whole length. Clients retry only after a broken
-//! connection, with the same Idempotency-Key; any status but 200 is a failure. A key's version is the number of its writes:
-//! above 1, one was applied twice.
+//! Each client writes its own keys, once each, at a fixed rate. The load is an open loop: a slow write does not shift
+//! the schedule of later writes, so stalls are measured at their full length. Clients retry only after a broken
+//! connection, with the same Idempotency-Key. Any status other than 200 is a failure. A key's version counts its
+//! writes, so a version above 1 means that a write was applied twice.
 
 use crate::http::{Client, RequestError, json_u64, percent_encode};
 use bytes::Bytes;
@@ -22,7 +22,7 @@ pub struct Plan {
     pub targets: Vec<SocketAddr>,
     /// Number of clients, which write concurrently.
     pub clients: usize,
-    /// Writes a second, all clients together; at least one.
+    /// Total writes per second across all clients. Must be at least 1.
     pub rate: u32,
     /// Size of each value.
     pub value_bytes: usize,
@@ -47,13 +47,13 @@ struct Shared {
     latency_us: Mutex<Histogram<u64>>,
 }
 
-/// [`Progress::due_us`] of a client that writes no more.
+/// Value of [`Progress::due_us`] for a client that has stopped writing.
 const ENDED: u64 = u64::MAX;
 
-/// Progress of one client. Times count from the start of the load.
+/// Progress of one client. Times are relative to the start of the load.
 #[derive(Default)]
 struct Progress {
-    /// When the write that is not acknowledged yet was due.
+    /// Scheduled time of the first unacknowledged write.
     due_us: AtomicU64,
     acknowledged: AtomicU64,
     /// Longest delay of an acknowledged write since the last [`Progress::take_longest_delay`].
@@ -61,36 +61,37 @@ struct Progress {
 }
 
 impl Progress {
-    /// Sets when the next write to be acknowledged is due, or was.
+    /// Sets the scheduled time of the next write, which may be in the past.
     fn set_due(&self, due: Duration) {
         self.due_us.store(micros(due), Ordering::Release);
     }
 
-    /// The write got its response after this delay. [`Progress::set_due`] or [`Progress::end`] must follow.
+    /// Records the delay of a completed write. The caller must then call [`Progress::set_due`] or
+    /// [`Progress::mark_stopped`].
     fn record_delay(&self, delay_us: u64) {
         self.longest_us.fetch_max(delay_us, Ordering::Relaxed);
     }
 
-    /// No write follows.
+    /// Marks the client as having stopped writing.
     fn end(&self) {
         self.due_us.store(ENDED, Ordering::Release);
     }
 
-    /// The longest delay since the last call. A write that still waits counts with its age.
+    /// Returns the longest delay since the last call. A pending write counts with its delay so far.
     fn take_longest_delay(&self, now: Duration) -> Duration {
-        // Read first: a write that gets its response in between is in `longest_us` then.
+        // Read `due_us` first, so that a write that completes between the two reads is included in `longest_us`.
         let age = micros(now).saturating_sub(self.due_us.load(Ordering::Acquire));
         Duration::from_micros(age.max(self.longest_us.swap(0, Ordering::Relaxed)))
     }
 
-    /// Acknowledged writes; `None`: the client has ended.
+    /// Returns the number of acknowledged writes, or `None` if the client has stopped.
     fn acknowledged(&self) -> Option<u64> {
         let ended = self.due_us.load(Ordering::Acquire) == ENDED;
         (!ended).then(|| self.acknowledged.load(Ordering::Relaxed))
     }
 }
 
-/// Totals of a load that has ended.
+/// Totals of a finished load.
 #[derive(Debug)]
 pub struct Summary {
     /// Acknowledged writes.
@@ -101,18 +102,18 @@ pub struct Summary {
     pub failures: Vec<String>,
     /// Acknowledged writes of each client, whose keys are numbered from 0.
     pub acknowledged_by_client: Vec<u64>,
-    /// Time from when a write was due to its response.
+    /// Time from each write's scheduled start to its response.
     pub latency_us: Histogram<u64>,
 }
 
 /// Result of [`check`].
 #[derive(Debug, Default)]
 pub struct Verdict {
-    /// Acknowledged keys that hold their value.
+    /// Number of acknowledged keys that hold the expected value.
     pub found: u64,
-    /// Acknowledged keys that are absent or hold another value.
+    /// Acknowledged keys that are missing or hold a different value.
     pub lost: Vec<String>,
-    /// Keys that were written more than once, by their version.
+    /// Keys whose version shows that they were written more than once.
     pub twice: Vec<String>,
 }
 
@@ -133,23 +134,24 @@ impl Load {
         Load { plan, started, shared, tasks }
     }
 
-    /// Acknowledged writes so far.
+    /// Returns the number of acknowledged writes so far.
     pub fn acknowledged(&self) -> u64 {
         self.shared.acknowledged.load(Ordering::Relaxed)
     }
 
-    /// Failed requests so far.
+    /// Returns the number of failed requests so far.
     pub fn failed(&self) -> usize {
         self.shared.failures.lock().expect("not poisoned").len()
     }
 
-    /// Acknowledged writes of each client so far; `None`: the client has ended with a failure.
+    /// Returns each client's number of acknowledged writes, or `None` for a client that stopped after a failure.
     pub fn acknowledged_by_client(&self) -> Vec<Option<u64>> {
         let clients = self.shared.clients.iter();
         clients.map(Progress::acknowledged).collect()
     }
 
-    /// The longest delay of each client since the last call; a write that still waits counts with its age, and later again.
+    /// Returns each client's longest delay since the last call. A pending write counts with its delay so far, and
+    /// counts again in the next call.
     pub fn take_longest_delays(&self) -> Vec<Duration> {
         let now = self.started.elapsed();
         let clients = self.shared.clients.iter();
@@ -173,18 +175,18 @@ impl Load {
         }
     }
 
-    /// The parameters that it was started with.
+    /// Returns the parameters of the load.
     pub fn plan(&self) -> &Plan {
         &self.plan
     }
 }
 
-/// An empty histogram of microseconds: up to two minutes, with three significant digits.
+/// Returns an empty histogram for microsecond values of up to two minutes, with three significant digits.
 pub fn histogram() -> Histogram<u64> {
     Histogram::new_with_bounds(1, 120_000_000, 3).expect("constant bounds are valid")
 }
 
-/// A duration in whole microseconds.
+/// Converts a duration to whole microseconds.
 pub fn micros(time: Duration) -> u64 {
     u64::try_from(time.as_micros()).unwrap_or(u64::MAX)
 }
@@ -199,7 +201,8 @@ fn value(plan: &Plan, client: usize, number: u64) -> Bytes {
     Bytes::from(value)
 }
 
-/// One client, until the load is stopped or a write fails. Returns how many of its keys, from 0, are acknowledged.
+/// Runs one client until the load is stopped or a write fails. Returns the number of acknowledged keys, which are
+/// numbered from 0.
 async fn run(plan: Plan, client: usize, started: Instant, shared: Arc<Shared>) -> u64 {
     let interval = Duration::from_secs_f64(plan.clients as f64 / f64::from(plan.rate));
     let offset = interval.mul_f64(client as f64 / plan.clients as f64);
@@ -226,9 +229,9 @@ async fn run(plan: Plan, client: usize, started: Instant, shared: Arc<Shared>) -
             }
             Err(why) => {
                 shared.failures.lock().expect("not poisoned").push(why);
-                // After the push: readers that see the end expect its reason in `failures`.
+                // This must follow the push, because readers that see a stopped client expect its error in `failures`.
                 progress.end();
-                // Whether this key was written is unknown, so the acknowledged keys end before it.
+                // The outcome of this write is unknown, so its key does not count as acknowledged.
                 return number;
             }
         }
@@ -255,10 +258,10 @@ async fn write(
             Ok(response) => {
                 return Err(format!("{key}: {} {}", response.status, String::from_utf8_lossy(&response.body)));
             }
-            Err(RequestError::TimedOut) => return Err(format!("{key}: no answer in time")),
+            Err(RequestError::TimedOut) => return Err(format!("{key}: request timed out")),
             Err(error) if Instant::now() >= end => return Err(format!("{key}: {error}")),
             Err(RequestError::Connect(_)) => {
-                // The node is down, and this client uses no other one.
+                // The node is down, and this client does not fail over.
                 tokio::time::sleep(Duration::from_millis(20)).await;
             }
             Err(RequestError::ConnectionLost(_)) => {
@@ -268,10 +271,10 @@ async fn write(
     }
 }
 
-/// Reads all keys of a stopped load back through `addr`, page by page, and compares.
+/// Reads back all keys of a stopped load through `addr`, and compares them with the acknowledged writes.
 ///
 /// # Errors
-/// A page could not be read.
+/// Returns an error if a page of keys cannot be read.
 pub async fn check(plan: &Plan, summary: &Summary, addr: SocketAddr) -> Result<Verdict, String> {
     let mut client = Client::new(addr);
     let mut verdict = Verdict::default();
@@ -331,8 +334,8 @@ mod tests {
         assert_eq!(client.take_longest_delay(ms(110)), ms(100));
         client.record_delay(micros(ms(150)));
         client.set_due(ms(43));
-        assert_eq!(client.take_longest_delay(ms(160)), ms(150), "longer than its successor");
-        assert_eq!(client.take_longest_delay(ms(160)), ms(117), "which waits, too");
+        assert_eq!(client.take_longest_delay(ms(160)), ms(150), "the completed write has the longer delay");
+        assert_eq!(client.take_longest_delay(ms(160)), ms(117), "the next write is still pending");
         client.record_delay(micros(ms(120)));
         client.acknowledged.fetch_add(1, Ordering::Relaxed);
         client.set_due(ms(1000));
@@ -340,6 +343,6 @@ mod tests {
         client.end();
         assert_eq!(client.acknowledged(), None);
         assert_eq!(client.take_longest_delay(ms(5000)), ms(120));
-        assert_eq!(client.take_longest_delay(ms(5000)), ms(0), "nothing waits any more");
+        assert_eq!(client.take_longest_delay(ms(5000)), ms(0), "no write is pending");
     }
 }

@@ -1,4 +1,4 @@
-//! Child processes that end with this one, and the signals that end this one.
+//! Spawns child processes that die with this process, and handles termination signals.
 
 use nix::sys::prctl::set_pdeathsig;
 use nix::sys::signal::Signal;
@@ -10,13 +10,15 @@ use std::process::{Child, Command};
 use std::sync::OnceLock;
 use std::sync::mpsc;
 
-/// A command to start, and where the result goes.
+/// A command to spawn and the channel for the result.
 type SpawnRequest = (Command, mpsc::Sender<io::Result<Child>>);
 
-/// Starts a process that is killed when this one ends. It has its own process group: Ctrl-C reaches only this one, which can stop it gracefully.
+/// Spawns a child that is killed when this process exits.
+///
+/// The child has its own process group, so Ctrl-C reaches only this process, which can then stop the child gracefully.
 ///
 /// # Errors
-/// It cannot be started.
+/// Returns an error if the child cannot be started.
 pub fn spawn_child(mut command: Command) -> io::Result<Child> {
     let parent = getpid();
     command.process_group(0);
@@ -24,18 +26,18 @@ pub fn spawn_child(mut command: Command) -> io::Result<Child> {
     unsafe {
         command.pre_exec(move || {
             set_pdeathsig(Signal::SIGKILL)?;
-            // The parent may have ended before this call: then no signal would come.
+            // If the parent exited before the call above, the signal would never be sent.
             if getppid() == parent { Ok(()) } else { Err(io::Error::from_raw_os_error(libc::ESRCH)) }
         });
     }
     let (sender, receiver) = mpsc::channel();
-    let gone = "the thread that starts processes has ended";
+    let gone = "the spawner thread has exited";
     spawner()?.send((command, sender)).map_err(|_| io::Error::other(gone))?;
     receiver.recv().map_err(|_| io::Error::other(gone))?
 }
 
-/// The thread that starts all processes, and never ends: PDEATHSIG comes at the end of the thread that forked, and those of tests and of tokio's
-/// `block_in_place` end early.
+/// Returns the channel to the thread that spawns all children and never exits. PDEATHSIG fires when the forking thread
+/// exits, and test threads and tokio's `block_in_place` threads exit early.
 fn spawner() -> io::Result<&'static mpsc::Sender<SpawnRequest>> {
     static SPAWNER: OnceLock<mpsc::Sender<SpawnRequest>> = OnceLock::new();
     if let Some(spawner) = SPAWNER.get() {
@@ -48,12 +50,14 @@ fn spawner() -> io::Result<&'static mpsc::Sender<SpawnRequest>> {
             let _ = sender.send(command.spawn());
         }
     })?;
-    // If two threads get here at once, the second spawner ends unused.
+    // If two threads race here, the second spawner exits unused.
     Ok(SPAWNER.get_or_init(|| requests))
 }
 
-/// cargo, for a program that cargo has started. It does not get what cargo has told this program of its package: build scripts watch those
-/// variables, and all that depends on them would be built anew, there and back.
+/// Returns a cargo command for use in a program that cargo itself started.
+///
+/// The package variables that cargo set for this program are removed. Build scripts track them, so passing them on
+/// would rebuild all dependent crates, both now and in the next ordinary build.
 pub fn cargo() -> Command {
     let mut command = Command::new(std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into()));
     for (name, _) in std::env::vars_os() {
@@ -67,13 +71,13 @@ pub fn cargo() -> Command {
     command
 }
 
-/// Builds server and command line client, in this executable's profile.
+/// Builds the server and the CLI with this executable's profile.
 ///
 /// # Errors
-/// cargo cannot be run, or the build fails.
+/// Returns an error if cargo cannot be run or the build fails.
 pub fn build_executables() -> Result<(), String> {
     let mut command = cargo();
-    // By these names, not by their packages: then all that the workspace has in common is built once, with the same features.
+    // Select by binary name and not by package, so that shared dependencies are built once, with the same features.
     let executables = ["--bin", "maree-db-server", "--bin", "maree-db-cli"];
     command.args(["build", "--locked"]).args(executables);
     if !cfg!(debug_assertions) {
@@ -83,10 +87,10 @@ pub fn build_executables() -> Result<(), String> {
     if status.success() { Ok(()) } else { Err("the build failed".into()) }
 }
 
-/// Path of an executable of this workspace, which cargo puts beside the running one.
+/// Returns the path of a workspace executable, which cargo places next to the running one.
 ///
 /// # Errors
-/// It was not built.
+/// Returns an error if the executable has not been built.
 pub fn sibling_executable(name: &str) -> io::Result<PathBuf> {
     let own = std::env::current_exe()?;
     let mut dir: &Path = own.parent().unwrap_or(Path::new("."));
@@ -101,10 +105,11 @@ pub fn sibling_executable(name: &str) -> io::Result<PathBuf> {
     }
 }
 
-/// Completes at SIGINT (Ctrl-C), SIGTERM, or SIGHUP (the terminal was closed), which no longer end the process from the first poll on.
+/// Completes on SIGINT (Ctrl-C), SIGTERM or SIGHUP (terminal closed). After the first poll, these signals no longer
+/// terminate the process.
 ///
 /// # Panics
-/// The signal handlers cannot be set.
+/// Panics if the signal handlers cannot be installed.
 pub async fn interrupted() {
     use tokio::signal::unix::{SignalKind, signal};
     let handle = |kind| signal(kind).expect("signal handlers can be set");
@@ -126,7 +131,7 @@ pub async fn interrupted() {
     }
 }
 
-/// Whether this process was started with SIGHUP ignored, as by nohup.
+/// Returns whether this process was started with SIGHUP ignored, for example by nohup.
 fn ignores_hangup() -> bool {
     let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
     let ignored = status.lines().find_map(|line| line.strip_prefix("SigIgn:"));
@@ -151,7 +156,7 @@ mod tests {
         let mut child = starting.join().unwrap().unwrap();
         let pid = Pid::from_raw(child.id().cast_signed());
         let group = nix::unistd::getpgid(Some(pid)).unwrap();
-        // PDEATHSIG would come at once.
+        // PDEATHSIG would be delivered immediately.
         std::thread::sleep(Duration::from_millis(100));
         let lives = child.try_wait().unwrap().is_none();
         child.kill().unwrap();

@@ -1,7 +1,8 @@
-//! TLS and users for nodes, set up with `maree-db-cli`, and how the clients of this process reach each node.
+//! Sets up TLS and users with `maree-db-cli`, and tracks the security settings that this process's clients use for each
+//! node.
 //!
-//! Nodes whose directories lie beside a folder `ca` get a certificate from it when they are prepared or moved. Once their cluster is
-//! closed, that folder also has the token of the user as whom this process acts.
+//! If a `ca` directory exists next to a node's directory, the node gets a certificate from that CA when it is prepared
+//! or moved. Once the cluster requires authentication, the `ca` directory also holds the token that this process uses.
 
 use crate::cluster::{GRPC_PORT, Node, REST_PORT};
 use crate::process::sibling_executable;
@@ -14,38 +15,38 @@ use std::process::Command;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, MutexGuard};
 
-/// The user who has all permissions in a closed cluster.
+/// The user with all permissions in a cluster that requires authentication.
 pub const USER: &str = "all";
 
 static IS_REQUIRED: AtomicBool = AtomicBool::new(false);
 
-/// What protects a cluster.
+/// The security mode of a cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
 pub enum Protection {
     /// Neither TLS nor users.
     Open,
     /// The nodes require TLS.
     Tls,
-    /// They require TLS and credentials.
+    /// The nodes require TLS and credentials.
     Users,
 }
 
 fn ports() -> MutexGuard<'static, BTreeMap<SocketAddr, Security>> {
     static PORTS: Mutex<BTreeMap<SocketAddr, Security>> = Mutex::new(BTreeMap::new());
-    PORTS.lock().expect("nobody panics while holding it")
+    PORTS.lock().expect("not poisoned")
 }
 
-/// All nodes that are prepared from now on require TLS.
+/// Makes all nodes prepared after this call require TLS.
 pub fn require_for_new_nodes() {
     IS_REQUIRED.store(true, Ordering::Relaxed);
 }
 
-/// New connections to a node are made so.
+/// Sets the security settings for new connections to `node`.
 pub fn reach_by(node: &Node, security: &Security) {
     ports().extend([REST_PORT, GRPC_PORT].map(|port| ((node.host, port).into(), security.clone())));
 }
 
-/// How a port is reached.
+/// Returns the security settings for connections to `addr`.
 pub fn security(addr: SocketAddr) -> Security {
     ports().get(&addr).cloned().unwrap_or_default()
 }
@@ -54,14 +55,14 @@ fn authority_dir(node: &Node) -> PathBuf {
     node.config.with_file_name("../ca")
 }
 
-/// The credentials with which this process acts at a node. They are empty if it has no TLS.
+/// Returns the credentials that this process uses for `node`. They are empty if the node does not use TLS.
 pub fn credentials(node: &Node) -> Credentials {
     let dir = authority_dir(node);
     let ca = Some(dir.join("ca.pem")).filter(|file| file.exists());
     Credentials { ca, token: std::fs::read_to_string(dir.join("token")).ok(), ..Credentials::default() }
 }
 
-/// The same as variables for the command line and the example programs.
+/// Returns the [`credentials`] for `node` as environment variables for the CLI and the example programs.
 pub fn variables(node: &Node) -> Vec<(&'static str, String)> {
     let Credentials { ca, token, .. } = credentials(node);
     let ca = ca.map(|file| ("MAREEDB_CA", file.display().to_string()));
@@ -73,13 +74,14 @@ fn reach_with_credentials(node: &Node) -> io::Result<()> {
     Ok(())
 }
 
-/// Makes a node require TLS from its next start on.
+/// Configures a node to require TLS, effective at its next start.
 pub fn require(node: &Node, cli: &Path) -> io::Result<()> {
     Authority::new(cli.to_owned(), &authority_dir(node))?.install(node, "required", &[])?;
     reach_with_credentials(node)
 }
 
-/// Closes the cluster of a running node that requires TLS. Clients of `all` nodes act as [`USER`] from now on.
+/// Makes a cluster require authentication. `node` must be running and require TLS. Clients of the nodes in `all` then
+/// authenticate as [`USER`].
 pub fn close<'a>(node: &Node, all: impl IntoIterator<Item = &'a Node>, cli: &Path) -> io::Result<()> {
     let as_root = |line: &str| {
         let mut command = Command::new(cli);
@@ -92,9 +94,9 @@ pub fn close<'a>(node: &Node, all: impl IntoIterator<Item = &'a Node>, cli: &Pat
     as_root("auth close").map(drop)
 }
 
-/// For a node that is new at its addresses.
+/// Sets up the certificate, if needed, and the client security settings for a new or moved node.
 pub(crate) fn prepare(node: &Node, server: &Path) -> io::Result<()> {
-    // The executables of a release are elsewhere, and may know no TLS.
+    // Released executables are in a different directory and may not support TLS.
     let is_required =
         IS_REQUIRED.load(Ordering::Relaxed) && sibling_executable("maree-db-cli")?.parent() == server.parent();
     if is_required || credentials(node).ca.is_some() {
@@ -104,7 +106,7 @@ pub(crate) fn prepare(node: &Node, server: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// Runs a command that has to succeed, and returns its output.
+/// Runs a command and returns its output, or an error if it fails.
 fn output(command: &mut Command) -> io::Result<String> {
     let output = command.output()?;
     if !output.status.success() {
@@ -113,15 +115,15 @@ fn output(command: &mut Command) -> io::Result<String> {
     Ok(String::from_utf8_lossy(&output.stdout).into())
 }
 
-/// A CA.
+/// A certificate authority (CA).
 pub struct Authority {
     cli: PathBuf,
-    /// Where its files are, and those that it has issued.
+    /// Directory that holds the CA's files and the certificates that it has issued.
     pub dir: PathBuf,
 }
 
 impl Authority {
-    /// That of a directory. It is made if there is none.
+    /// Opens the CA in `dir`, creating it if necessary.
     pub fn new(cli: PathBuf, dir: &Path) -> io::Result<Authority> {
         std::fs::create_dir_all(dir)?;
         let authority = Authority { cli, dir: dir.canonicalize()? };
@@ -131,17 +133,17 @@ impl Authority {
         Ok(authority)
     }
 
-    /// Runs `maree-db-cli cert` in its directory, and returns the output.
+    /// Runs `maree-db-cli cert` in the CA's directory and returns the output.
     pub fn run(&self, arguments: &[&str]) -> io::Result<String> {
         output(Command::new(&self.cli).arg("cert").args(arguments).current_dir(&self.dir))
     }
 
-    /// The file of a node, of a user, or of `ca`.
+    /// Returns the path of the PEM file for a node, a user or `ca`.
     pub fn file(&self, name: &str) -> PathBuf {
         self.dir.join(format!("{name}.pem"))
     }
 
-    /// Issues a new file for a node, with these options, and installs it.
+    /// Issues a new certificate for a node with the given options, and installs it.
     pub fn install(&self, node: &Node, mode: &str, options: &[&str]) -> io::Result<()> {
         let (file, config) = (self.file(&node.name), std::path::absolute(&node.config)?);
         let _ = std::fs::remove_file(&file);
@@ -149,7 +151,7 @@ impl Authority {
         self.run(&["install", &file.to_string_lossy(), "--mode", mode, "--config", &config.to_string_lossy()]).map(drop)
     }
 
-    /// TLS that trusts it, with these credentials.
+    /// Returns client security settings that trust this CA and use the given credentials.
     pub fn security(&self, credentials: Credentials) -> io::Result<Security> {
         Security::new(&Credentials { ca: Some(self.file("ca")), ..credentials }).map_err(io::Error::other)
     }

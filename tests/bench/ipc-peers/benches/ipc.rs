@@ -1,4 +1,4 @@
-//! `cargo bench-ipc`; see the library.
+//! Entry point of `cargo bench-ipc`. The benchmark is implemented in the library crate.
 
 fn main() -> std::process::ExitCode {
     mareedb_bench_ipc::main()

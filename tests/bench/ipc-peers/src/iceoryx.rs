@@ -1,5 +1,7 @@
-//! Transport over iceoryx2: publish and subscribe as a lossless stream: no sample is overwritten, the publisher waits for
-//! space, and as many bytes may be in flight as in a ring of Maree-DB. Other settings are the defaults.
+//! The iceoryx2 transport, which uses publish-subscribe as a lossless stream.
+//!
+//! Samples are never overwritten, the publisher waits for free space, and the limit on bytes in flight is the same as
+//! for the Maree-DB ring. All other settings have their default values.
 
 use crate::Error;
 use crate::job::{Job, Load, Side, Transport};
@@ -11,10 +13,11 @@ use iceoryx2::port::subscriber::Subscriber;
 use iceoryx2::prelude::*;
 use std::time::{Duration, Instant};
 
-/// For the other process to subscribe, or to unsubscribe.
+/// Maximum time to wait for the other process to subscribe or unsubscribe.
 const TIMEOUT: Duration = Duration::from_secs(10);
 
-/// A sleeping receiver polls at least this often: otherwise both sides waited for ever in one of some hundred runs.
+/// Maximum time that a receiver sleeps between polls. Without this limit, both sides hung in one of every few hundred
+/// runs.
 const WAIT_MAX: Duration = Duration::from_millis(100);
 
 type Service = ipc::Service;
@@ -42,7 +45,7 @@ pub(crate) fn run(job: &Job) -> Result<Option<Figure>, Error> {
             let to = Outgoing::new(&node, job, "requests")?;
             to.await_subscribers(1)?;
             to.send(Source::new(job))?;
-            // Messages in flight are in this process's memory.
+            // Messages in flight live in this process's memory, so it must not exit before the receiver is done.
             to.await_subscribers(0)?;
             Ok(None)
         }
@@ -105,14 +108,14 @@ impl Outgoing {
         let end = Instant::now() + TIMEOUT;
         while (self.subscribers)() != count {
             if Instant::now() > end {
-                return Err("the other side does not come, or does not go".into());
+                return Err("timed out waiting for the other process to subscribe or unsubscribe".into());
             }
             std::thread::sleep(Duration::from_millis(1));
         }
         Ok(())
     }
 
-    /// Repeats a message until the subscriber gets it: one is counted a moment before it can receive.
+    /// Sends a message, retrying until it is delivered. A new subscriber is counted shortly before it can receive.
     fn push(&self, message: &[u8]) -> Result<(), Error> {
         let mut end = None;
         loop {
@@ -122,7 +125,7 @@ impl Outgoing {
             }
             let now = Instant::now();
             if now > *end.get_or_insert(now + TIMEOUT) {
-                return Err("a message reaches nobody".into());
+                return Err("timed out delivering a message: no subscriber received it".into());
             }
             std::thread::sleep(Duration::from_millis(1));
         }
@@ -156,7 +159,7 @@ impl Incoming {
         Ok(Incoming { subscriber, listener })
     }
 
-    /// Sleeps until an event comes, or spins, when no message was there.
+    /// Waits after an empty poll, either by sleeping until the next event or by spinning.
     fn wait(&self, polls: &mut u32) -> Result<(), Error> {
         match &self.listener {
             Some(listener) => {

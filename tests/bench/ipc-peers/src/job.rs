@@ -1,26 +1,26 @@
-//! The cases of the benchmark, and the parent's instructions for each process.
+//! Defines the benchmark cases and the job that the parent assigns to each child process.
 
 use serde::{Deserialize, Serialize};
 use std::fmt;
 
-/// Environment variable that has a process's [`Job`] as JSON.
+/// Environment variable that holds a child process's [`Job`] as JSON.
 const ENV: &str = "MAREEDB_BENCH_IPC_JOB";
 
-/// Bytes in flight for rings and iceoryx2; a socket keeps its default buffers, which are smaller.
+/// Maximum bytes in flight for rings and iceoryx2. Sockets keep their default buffers, which are smaller.
 pub(crate) const IN_FLIGHT_BYTES: usize = 1 << 20;
 
-/// How messages get to the other process.
+/// The mechanism that carries messages between the two processes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Transport {
-    /// Maree-DB's ring; head published and doorbell rung once for each batch.
+    /// Maree-DB's ring, publishing messages and signalling the doorbell once per batch.
     Ring,
-    /// Maree-DB's ring; head published after each message.
+    /// Maree-DB's ring, publishing after every message.
     RingEach,
     /// A Unix stream socket, with tokio on both sides.
     Socket,
-    /// iceoryx2, whose receiver polls.
+    /// iceoryx2 with a busy-polling receiver.
     Iceoryx,
-    /// iceoryx2, whose receiver sleeps until the event that follows each batch.
+    /// iceoryx2 with a sleeping receiver, which an event wakes after each batch.
     IceoryxEvent,
 }
 
@@ -41,10 +41,10 @@ impl Transport {
 pub(crate) enum Load {
     /// Messages in one direction, as fast as possible.
     Flow {
-        /// Size of a message.
+        /// Message size in bytes.
         bytes: usize,
     },
-    /// A request and its response, one in flight.
+    /// Requests and responses, with one request in flight at a time.
     RoundTrip {
         /// How both sides wait for a message.
         waiting: Waiting,
@@ -54,11 +54,11 @@ pub(crate) enum Load {
 /// How the two sides of a round trip wait.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Waiting {
-    /// Asleep, both on one core: without the time in which an idle core wakes up.
+    /// Both sides sleep and share one core, which excludes the wake-up latency of an idle core.
     OneCore,
-    /// Asleep, each on a core of its own.
+    /// Both sides sleep and run on separate cores.
     TwoCores,
-    /// Polling, each on a core of its own.
+    /// Both sides busy-poll and run on separate cores.
     Polled,
 }
 
@@ -73,7 +73,7 @@ impl Waiting {
 }
 
 impl Load {
-    /// Size of a message.
+    /// Returns the message size in bytes.
     pub(crate) fn bytes(self) -> usize {
         match self {
             Load::Flow { bytes } => bytes,
@@ -81,28 +81,28 @@ impl Load {
         }
     }
 
-    /// Whether both sides run on the same core.
+    /// Returns whether both sides run on the same core.
     pub(crate) fn shares_core(self) -> bool {
         self == Load::RoundTrip { waiting: Waiting::OneCore }
     }
 
-    /// Whether both sides poll.
+    /// Returns whether both sides busy-poll.
     pub(crate) fn is_polled(self) -> bool {
         self == Load::RoundTrip { waiting: Waiting::Polled }
     }
 
-    /// Messages in a batch, as in a daemon's outbox: 64 messages or 64 KiB.
+    /// Returns the number of messages per batch. As in a daemon's outbox, the limit is 64 messages or 64 KiB.
     pub(crate) fn batch(self) -> u64 {
         (65_536 / self.bytes()).clamp(1, 64) as u64
     }
 
-    /// How many messages may be in flight.
+    /// Returns the maximum number of messages in flight.
     pub(crate) fn messages_in_flight(self) -> usize {
         IN_FLIGHT_BYTES / self.bytes()
     }
 }
 
-/// A transport with a load; one row of the report.
+/// A combination of transport and load, which yields one row of the report.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Case {
     pub(crate) transport: Transport,
@@ -110,7 +110,7 @@ pub(crate) struct Case {
 }
 
 impl Case {
-    /// All cases, in the order of a repetition.
+    /// Returns all cases in the order in which each repetition runs them.
     pub(crate) fn all() -> Vec<Case> {
         use Transport::{Iceoryx, IceoryxEvent, Ring, RingEach, Socket};
         let flows = [64, 1024, 16_384].map(|bytes| Load::Flow { bytes });
@@ -140,9 +140,9 @@ impl fmt::Display for Case {
 /// One of the two processes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Side {
-    /// Sends messages, or requests.
+    /// Sends messages or requests.
     Source,
-    /// Receives messages, or responds.
+    /// Receives messages or responds to requests.
     Sink,
 }
 
@@ -158,15 +158,15 @@ pub(crate) struct Job {
 }
 
 impl Job {
-    /// This process's job; `None` in the parent.
+    /// Returns this process's job, or `None` in the parent process.
     pub(crate) fn from_env() -> Option<Job> {
         let text = std::env::var(ENV).ok()?;
-        Some(serde_json::from_str(&text).expect("the parent writes jobs"))
+        Some(serde_json::from_str(&text).expect("the parent passes a valid job"))
     }
 
-    /// Variable and value for a child's environment.
+    /// Returns the name and value of the environment variable that passes this job to a child process.
     pub(crate) fn env(&self) -> (&'static str, String) {
-        let text = serde_json::to_string(self).expect("a job is plain data");
+        let text = serde_json::to_string(self).expect("a job is always serializable");
         (ENV, text)
     }
 }

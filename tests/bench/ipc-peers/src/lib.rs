@@ -1,12 +1,13 @@
-//! Benchmark of messages between two processes, over Maree-DB's rings, a Unix socket, and iceoryx2: `cargo bench-ipc`.
+//! `cargo bench-ipc`: compares inter-process messaging over Maree-DB's rings, a Unix socket and iceoryx2.
 //!
-//! *Flow* measures throughput: one process sends as fast as it can, the other one receives. *Round trip* measures latency:
-//! one request in flight, and a response of the same size. In rows *asleep* a waiting process sleeps, as the daemons do; in
-//! rows *polled* both spin. Each process is pinned to a core, its own or the same.
+//! *Flow* cases measure throughput: one process sends as fast as it can and the other receives. *Round trip* cases
+//! measure latency, with one request in flight and a response of the same size. In *asleep* rows a waiting process
+//! sleeps, as the daemons do, and in *polled* rows both processes spin. The processes are pinned either to the same
+//! core or to separate cores.
 //!
-//! Each run starts two new processes of this executable. Every message has a number and a checksum, which the receiver
-//! checks, so that none is lost, repeated or optimized away. Each repetition runs all transports before the next one
-//! begins, so that a machine that becomes slower affects all alike.
+//! Each run starts two new processes from this executable. The receiver verifies the sequence number and checksum of
+//! every message, to ensure that none is lost, duplicated or optimized away. Each repetition runs all transports, so a
+//! gradual slowdown of the machine affects them equally.
 
 mod iceoryx;
 mod job;
@@ -23,25 +24,25 @@ use std::io::Write;
 use std::process::ExitCode;
 use std::time::Duration;
 
-/// An error that ends the run.
+/// An error that aborts the run.
 type Error = Box<dyn std::error::Error>;
 
-/// Compares Maree-DB's rings with a Unix socket and iceoryx2
+/// Compare Maree-DB's rings with a Unix socket and iceoryx2
 #[derive(Parser)]
 struct Arguments {
-    /// Repetitions; each runs every case once
+    /// Number of times to run each case
     #[arg(long, default_value_t = 5)]
     repeat: usize,
-    /// Milliseconds that a run measures
+    /// Measurement time per run in milliseconds
     #[arg(long, default_value_t = 300)]
     ms: u64,
-    /// Only cases whose name contains this
+    /// Run only the cases whose name contains this string
     #[arg(long)]
     only: Option<String>,
-    /// How the figures are shown
+    /// Output format
     #[arg(short, long, value_enum, default_value_t = Output::Table)]
     output: Output,
-    /// What `cargo bench` adds
+    /// Ignored; `cargo bench` passes this flag
     #[arg(long, hide = true)]
     bench: bool,
 }
@@ -52,7 +53,7 @@ enum Output {
     Json,
 }
 
-/// Entry point of the parent, and of the processes that it starts.
+/// Entry point of both the parent process and its children.
 pub fn main() -> ExitCode {
     let result = match Job::from_env() {
         Some(job) => run::child(&job),
@@ -61,7 +62,7 @@ pub fn main() -> ExitCode {
     match result {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
-            // The parent only knows the exit status.
+            // Print the error here, because the parent sees only the exit status.
             let _ = writeln!(std::io::stderr(), "{error}");
             ExitCode::FAILURE
         }

@@ -1,13 +1,13 @@
-//! Both sides of a load, independent of the transport: creates, checks and counts messages.
+//! Transport-independent load generation: creates, verifies and counts messages.
 
 use crate::job::{Job, Load};
 use crate::message::{Message, Phase, check};
 use serde::{Deserialize, Serialize};
 use std::time::{Duration, Instant};
 
-/// Warm-up: opens connections, touches memory, fills caches.
+/// Warm-up time for opening connections, faulting in memory and filling caches.
 const WARM_UP: Duration = Duration::from_millis(60);
-/// Limit for the latencies that are kept.
+/// Maximum number of recorded latency samples.
 const ROUND_TRIPS_MAX: usize = 4_000_000;
 
 /// Result of a run.
@@ -24,7 +24,7 @@ pub(crate) enum Figure {
     },
 }
 
-/// Produces messages until the time is over; the last one has [`Phase::End`].
+/// Produces messages until the measurement time has elapsed. The last message has [`Phase::End`].
 pub(crate) struct Source {
     message: Message,
     next: u64,
@@ -51,17 +51,17 @@ impl Source {
         }
     }
 
-    /// Whether the last message was returned.
+    /// Returns whether the last message has been produced.
     pub(crate) fn is_done(&self) -> bool {
         self.is_done
     }
 
-    /// Whether the next message begins a batch.
+    /// Returns whether the next message starts a batch.
     pub(crate) fn begins_batch(&self) -> bool {
         self.next.is_multiple_of(self.batch)
     }
 
-    /// The next message.
+    /// Returns the next message.
     pub(crate) fn next(&mut self) -> &[u8] {
         if self.begins_batch() {
             let now = Instant::now();
@@ -83,7 +83,7 @@ impl Source {
 pub(crate) struct Sink {
     bytes: usize,
     next: u64,
-    /// When the first measured message came, and its number.
+    /// Arrival time and sequence number of the first measured message.
     first: Option<(Instant, u64)>,
     rate: Option<f64>,
 }
@@ -93,10 +93,10 @@ impl Sink {
         Sink { bytes: load.bytes(), next: 0, first: None, rate: None }
     }
 
-    /// Checks and counts a message. `true`: it was the last one.
+    /// Verifies and counts a message. Returns `true` if it is the last one.
     ///
     /// # Errors
-    /// It is damaged, or not the next one.
+    /// Returns an error if the message is corrupt or out of sequence.
     pub(crate) fn receive(&mut self, bytes: &[u8]) -> Result<bool, String> {
         let phase = check(bytes, self.bytes, self.next)?;
         match (phase, self.first) {
@@ -113,12 +113,12 @@ impl Sink {
     }
 
     pub(crate) fn figure(&self) -> Result<Figure, String> {
-        let rate = self.rate.ok_or("the last message has not come")?;
+        let rate = self.rate.ok_or("the last message was not received")?;
         Ok(Figure::Rate(rate))
     }
 }
 
-/// Produces requests, and measures the time until the response.
+/// Produces requests and measures their round-trip latency.
 pub(crate) struct Requester {
     source: Source,
     sink: Sink,
@@ -141,10 +141,10 @@ impl Requester {
         self.source.next()
     }
 
-    /// Takes the response to the request. `true`: it was the last one.
+    /// Processes the response to the pending request. Returns `true` if it is the last one.
     ///
     /// # Errors
-    /// It is damaged, or belongs to another request.
+    /// Returns an error if the response is corrupt or belongs to another request.
     pub(crate) fn receive(&mut self, bytes: &[u8]) -> Result<bool, String> {
         let latency = self.sent_at.elapsed();
         let last = self.sink.receive(bytes)?;
@@ -161,7 +161,7 @@ impl Requester {
     }
 }
 
-/// Produces a response with the number of each request.
+/// Produces a response with the same sequence number for each request.
 pub(crate) struct Responder {
     bytes: usize,
     next: u64,
@@ -173,10 +173,10 @@ impl Responder {
         Responder { bytes: load.bytes(), next: 0, message: Message::new(load.bytes()) }
     }
 
-    /// The response, and whether it is the last one.
+    /// Returns the response to `request`, and whether it is the last one.
     ///
     /// # Errors
-    /// The request is damaged, or not the next one.
+    /// Returns an error if the request is corrupt or out of sequence.
     pub(crate) fn respond(&mut self, request: &[u8]) -> Result<(&[u8], bool), String> {
         let phase = check(request, self.bytes, self.next)?;
         let number = self.next;
@@ -185,7 +185,7 @@ impl Responder {
     }
 }
 
-/// Waits between two polls; yields at times, in case both processes are on one core.
+/// Spins between two polls. Yields occasionally, in case both processes share a core.
 pub(crate) fn spin(polls: &mut u32) {
     *polls = polls.wrapping_add(1);
     if polls.is_multiple_of(4096) {

@@ -1,11 +1,11 @@
-//! Messages with a number and a checksum, so that the receiver notices one that is lost, repeated or torn.
+//! Messages with a sequence number and a checksum, which let the receiver detect lost, duplicated or torn messages.
 
-/// Header: number, phase, five words that depend on the number, checksum.
+/// Size of the header: the sequence number, the phase, five words derived from the sequence number, and the checksum.
 const HEADER_BYTES: usize = 64;
-/// Smallest message.
+/// Minimum message size.
 pub(crate) const BYTES_MIN: usize = HEADER_BYTES;
 
-/// Multipliers of the checksum's words: odd, with well mixed bits.
+/// Per-word checksum multipliers. They are odd and have well-mixed bits.
 const FACTORS: [u64; 7] = [
     0x9e37_79b9_7f4a_7c15,
     0xbf58_476d_1ce4_e5b9,
@@ -21,7 +21,7 @@ const FACTORS: [u64; 7] = [
 pub(crate) enum Phase {
     /// Sent before the measurement.
     WarmUp = 1,
-    /// Counted.
+    /// Included in the measurement.
     Measured = 2,
     /// The last message.
     End = 3,
@@ -34,12 +34,12 @@ pub(crate) struct Message {
 
 impl Message {
     pub(crate) fn new(bytes: usize) -> Message {
-        assert!(bytes >= BYTES_MIN, "a message has at least its header");
+        assert!(bytes >= BYTES_MIN, "a message must be at least as large as its header");
         let pattern = (0..bytes).map(|at| at.to_le_bytes()[0] ^ 0x5a);
         Message { bytes: pattern.collect() }
     }
 
-    /// Writes number, phase and checksum, and returns the message.
+    /// Writes the sequence number, phase and checksum, and returns the message.
     pub(crate) fn fill(&mut self, number: u64, phase: Phase) -> &[u8] {
         let mut words = [number, phase as u64, 0, 0, 0, 0, 0, 0];
         for at in 2..7 {
@@ -56,7 +56,7 @@ impl Message {
     }
 }
 
-/// Position of the trailer, which repeats the number; `None`: there is none.
+/// Returns the offset of the trailer, which repeats the sequence number, or `None` if the message is too short for one.
 fn trailer_at(bytes: usize) -> Option<usize> {
     (bytes >= HEADER_BYTES + 8).then(|| bytes - 8)
 }
@@ -69,13 +69,13 @@ fn word(bytes: &[u8], at: usize) -> u64 {
     u64::from_le_bytes(bytes[at..at + 8].try_into().expect("eight bytes"))
 }
 
-/// Checks that this is message `number`, and complete; returns its phase.
+/// Verifies that `bytes` is the complete message with sequence number `number`, and returns its phase.
 ///
 /// # Errors
-/// It is not.
+/// Returns an error if the length, sequence number, checksum or phase is wrong.
 pub(crate) fn check(bytes: &[u8], length: usize, number: u64) -> Result<Phase, String> {
     if bytes.len() != length {
-        return Err(format!("{} bytes, {length} expected", bytes.len()));
+        return Err(format!("message has {} bytes, expected {length}", bytes.len()));
     }
     let mut words = [0; 8];
     for (at, place) in words.iter_mut().enumerate() {
@@ -84,7 +84,7 @@ pub(crate) fn check(bytes: &[u8], length: usize, number: u64) -> Result<Phase, S
     let end = trailer_at(length).map_or(number, |at| !word(bytes, at));
     if words[0] != number || end != number || words[7] != checksum(&words) {
         return Err(format!(
-            "message {} (at its end {end}) where {number} was expected, or a wrong checksum",
+            "wrong sequence number or checksum: got message {} (trailer {end}), expected {number}",
             words[0]
         ));
     }
@@ -92,7 +92,7 @@ pub(crate) fn check(bytes: &[u8], length: usize, number: u64) -> Result<Phase, S
         1 => Ok(Phase::WarmUp),
         2 => Ok(Phase::Measured),
         3 => Ok(Phase::End),
-        other => Err(format!("message {number} of no phase: {other}")),
+        other => Err(format!("message {number} has an invalid phase: {other}")),
     }
 }
 

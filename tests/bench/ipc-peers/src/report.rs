@@ -34,20 +34,20 @@ pub(crate) struct Row {
     p50_us: Option<Spread>,
     #[serde(skip_serializing_if = "Option::is_none")]
     p99_us: Option<Spread>,
-    /// How many times better [`Transport::Ring`] is: more messages, or less time.
+    /// Factor by which [`Transport::Ring`] outperforms this transport, in throughput or latency.
     #[serde(skip_serializing_if = "Option::is_none")]
     ring_is_better_by: Option<f64>,
 }
 
 impl Row {
-    /// A figure to compare rows by; larger is better.
+    /// Returns a score for comparing rows. Higher is better.
     fn score(&self) -> Option<f64> {
         let rate = self.messages_per_second.map(|spread| spread.median);
         rate.or_else(|| self.p50_us.map(|spread| 1.0 / spread.median))
     }
 }
 
-/// Summarizes the figures of each case.
+/// Summarizes the results of each case.
 pub(crate) fn rows(cases: &[(Case, Vec<Figure>)]) -> Vec<Row> {
     let mut rows: Vec<Row> =
         cases.iter().filter(|(_, figures)| !figures.is_empty()).map(|(case, figures)| row(*case, figures)).collect();
@@ -88,7 +88,7 @@ pub(crate) fn table(rows: &[Row]) -> String {
     let mut out = String::new();
     let ratio = |row: &Row| row.ring_is_better_by.map_or(String::new(), |ratio| format!("{ratio:.2}"));
     out.push_str(
-        "| message | carried by | messages/s | least to most | MB/s | ring / this |\n|---|---|---|---|---|---|\n",
+        "| message | transport | messages/s | min to max | MB/s | ring / this |\n|---|---|---|---|---|---|\n",
     );
     for row in rows {
         if let (Load::Flow { bytes }, Some(rate)) = (row.case.load, row.messages_per_second) {
@@ -104,7 +104,7 @@ pub(crate) fn table(rows: &[Row]) -> String {
             );
         }
     }
-    out.push_str("\n| waiting | carried by | p50 us | least to most | p99 us | least to most | p50: this / ring |\n|---|---|---|---|---|---|---|\n");
+    out.push_str("\n| waiting | transport | p50 us | min to max | p99 us | min to max | p50: this / ring |\n|---|---|---|---|---|---|---|\n");
     for row in rows {
         if let (Load::RoundTrip { waiting }, Some(p50), Some(p99)) = (row.case.load, row.p50_us, row.p99_us) {
             let _ = writeln!(

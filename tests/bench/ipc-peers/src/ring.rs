@@ -1,5 +1,5 @@
-//! Transport over Maree-DB's rings, with the same loops as gatewayd and consensusd: a tokio thread that sleeps on its
-//! doorbell, messages that are released one by one, and published in batches.
+//! The ring transport, which uses the same loops as gatewayd and consensusd. A tokio thread sleeps on its doorbell,
+//! releases messages individually and publishes them in batches.
 
 use crate::Error;
 use crate::job::{Job, Load, Side, Transport};
@@ -28,7 +28,8 @@ pub(crate) fn run(job: &Job) -> Result<Option<Figure>, Error> {
         let from = inheritance.receiver(other, Lane::Client);
         let bell = inheritance.bell(waiter);
         inheritance.ring_all_bells();
-        // SAFETY: the bell owns its descriptor and neither replaces nor closes it while `AsyncFd` owns the bell.
+        // SAFETY: the doorbell owns its descriptor and neither replaces nor closes it while `AsyncFd` owns the
+        // doorbell.
         let bell = unsafe { AsyncFd::register_with_interest(bell, Interest::READABLE) }?;
         let mut link = Link { to, from, bell, is_polled: job.case.load.is_polled() };
         let publish_each = job.case.transport == Transport::RingEach;
@@ -87,7 +88,7 @@ impl Link {
         }
     }
 
-    /// Sends a message; the ring has space, since only one is in flight.
+    /// Sends a message. The ring always has space, because only one message is in flight.
     fn push(&mut self, message: &[u8]) -> Result<(), Error> {
         self.to.try_send_encoded(message)?.ok_or("no space for a single message")?;
         self.to.publish();

@@ -1,4 +1,4 @@
-//! Runs a case: the parent's part, which starts two processes, and theirs.
+//! Runs a benchmark case. Contains the code of both the parent and its two child processes.
 
 use crate::job::{Case, IN_FLIGHT_BYTES, Job, Load, Side, Transport};
 use crate::load::Figure;
@@ -15,7 +15,7 @@ use std::process::{Child, Command, Stdio};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-/// A run that takes longer is stuck.
+/// Time after which a run is considered hung.
 const TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Runs both processes of a case and returns the result.
@@ -31,20 +31,20 @@ pub(crate) fn run_pair(case: Case, duration: Duration) -> Result<Figure, Error> 
     let mut channel = Channel::new(case.transport)?;
     let sink = channel.start(&job(Side::Sink))?;
     let source = channel.start(&job(Side::Source))?;
-    // Otherwise a process would not notice that the other one has ended.
+    // Close the parent's descriptors, or a child would not notice that the other child has exited.
     drop(channel);
     let outputs = wait_for_output([sink, source])?;
     outputs
         .iter()
         .find_map(|text| serde_json::from_str::<Figure>(text).ok())
-        .ok_or_else(|| "neither process has printed a result".into())
+        .ok_or_else(|| "neither child process printed a result".into())
 }
 
-/// The connection between the two processes, as far as the parent creates it.
+/// The resources that the parent creates to connect the two child processes.
 enum Channel {
     Ring(NodeMemory),
     Socket(Vec<OwnedFd>),
-    /// iceoryx2: the processes find each other by name.
+    /// No resources are needed, because iceoryx2 processes discover each other by name.
     ByName,
 }
 
@@ -91,7 +91,7 @@ impl Channel {
                 Ok(child?)
             }
             Channel::Socket(ends) => {
-                let end = ends.pop().ok_or("a socket has two ends")?;
+                let end = ends.pop().ok_or("both ends of the socket pair are already in use")?;
                 Ok(command.stdin(end).spawn()?)
             }
             Channel::ByName => Ok(command.spawn()?),
@@ -99,7 +99,7 @@ impl Channel {
     }
 }
 
-/// Waits for both processes, and returns what they have printed.
+/// Waits for both child processes to exit and returns their standard output.
 fn wait_for_output(mut children: [Child; 2]) -> Result<Vec<String>, Error> {
     let end = Instant::now() + TIMEOUT;
     let mut failed = None;
@@ -108,7 +108,7 @@ fn wait_for_output(mut children: [Child; 2]) -> Result<Vec<String>, Error> {
         for child in &mut children {
             match child.try_wait()? {
                 None => running = true,
-                Some(status) if !status.success() => failed = Some(format!("a side: {status}")),
+                Some(status) if !status.success() => failed = Some(format!("a child process failed: {status}")),
                 Some(_) => {}
             }
         }
@@ -116,13 +116,13 @@ fn wait_for_output(mut children: [Child; 2]) -> Result<Vec<String>, Error> {
             break;
         }
         if Instant::now() > end {
-            failed = Some(format!("no end after {TIMEOUT:?}"));
+            failed = Some(format!("the run did not finish within {TIMEOUT:?}"));
         }
         std::thread::sleep(Duration::from_millis(2));
     }
     if let Some(why) = failed {
         for child in &mut children {
-            // It may have ended by itself.
+            // The child may have exited already.
             let _ = child.kill();
             child.wait()?;
         }
@@ -135,18 +135,18 @@ fn wait_for_output(mut children: [Child; 2]) -> Result<Vec<String>, Error> {
     Ok(outputs)
 }
 
-/// Pins this process to a core. Otherwise a pair may share a core in one run and not in the next, which matters more than
-/// the transport.
+/// Pins this process to a core. Without pinning, the two processes may share a core in some runs only, which affects
+/// the result more than the transport does.
 fn pin_to_core(job: &Job) {
     let core = usize::from(job.side == Side::Sink && !job.case.load.shares_core());
     let mut cores = CpuSet::new();
-    // Where this core does not exist or is not allowed, the process runs unpinned.
+    // If the core does not exist or is not allowed, the process runs unpinned.
     if cores.set(core).is_ok() {
         let _ = sched_setaffinity(Pid::from_raw(0), &cores);
     }
 }
 
-/// Entry point of the two processes.
+/// Entry point of the two child processes.
 pub(crate) fn child(job: &Job) -> Result<(), Error> {
     pin_to_core(job);
     let result = match job.case.transport {

@@ -1,5 +1,5 @@
-//! Transport over a Unix stream socket: frames with a length prefix, through a buffer that is flushed when it is full or
-//! nothing more is to be sent.
+//! The Unix stream socket transport. It writes length-prefixed frames to a buffer, which is flushed when it is full or
+//! there is nothing more to send.
 
 use crate::Error;
 use crate::job::{Job, Load, Side};
@@ -112,7 +112,7 @@ fn run_polled(job: &Job, stream: &Blocking) -> Result<Option<Figure>, Error> {
     }
 }
 
-/// Writes a frame in one call; with one in flight, the socket has space.
+/// Writes a frame in one call. The socket always has space, because only one frame is in flight.
 fn push(mut stream: &Blocking, message: &[u8], frame: &mut Vec<u8>) -> Result<(), Error> {
     frame.clear();
     frame.extend_from_slice(&u32::try_from(message.len())?.to_le_bytes());
@@ -121,8 +121,8 @@ fn push(mut stream: &Blocking, message: &[u8], frame: &mut Vec<u8>) -> Result<()
     Ok(())
 }
 
-/// Polls for a frame. It is written in one call and is far smaller than the socket's buffer, so that a read returns all of
-/// it or nothing.
+/// Polls for a frame. Frames are written in one call and are much smaller than the socket buffer, so a read returns
+/// either a whole frame or nothing.
 fn pull<'a>(mut stream: &Blocking, frame: &'a mut Vec<u8>) -> Result<&'a [u8], Error> {
     frame.resize(4096, 0);
     let mut polls = 0;
@@ -135,7 +135,7 @@ fn pull<'a>(mut stream: &Blocking, frame: &'a mut Vec<u8>) -> Result<&'a [u8], E
     };
     let length: [u8; 4] = frame[..4].try_into()?;
     if bytes != 4 + u32::from_le_bytes(length) as usize {
-        return Err("a part of a frame".into());
+        return Err("received a partial frame".into());
     }
     Ok(&frame[4..bytes])
 }

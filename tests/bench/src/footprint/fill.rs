@@ -1,4 +1,4 @@
-//! Memory and disk space that many small keys take.
+//! Measures the memory and disk space used by many small keys.
 
 use super::Args;
 use crate::bulk::{self, KEY_BYTES, Writing};
@@ -8,33 +8,33 @@ use mareedb_testbed::load::micros;
 use serde::Serialize;
 use std::time::{Duration, Instant};
 
-/// Time between two looks at memory.
+/// Interval between memory samples.
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(500);
 const SETTLE_LIMIT: Duration = Duration::from_secs(60);
 
 /// Result of [`fill`].
 #[derive(Debug, Serialize)]
 pub struct Filled {
-    /// Keys that were written.
+    /// Number of keys written.
     pub keys: u64,
-    /// Time that the writes took.
+    /// Time taken to write the keys.
     pub time_us: u64,
-    /// Attempts beyond the first one, of all transactions.
+    /// Total number of transaction retries.
     pub tried_again: u64,
-    /// Time until sizes stayed the same; `None`: more than a minute.
+    /// Time until the data size stopped changing, or `None` if that took more than a minute.
     pub settled_us: Option<u64>,
-    /// One for each node.
+    /// Results per node.
     pub nodes: Vec<FilledNode>,
 }
 
 /// Memory and disk space of one node.
 #[derive(Debug, Serialize)]
 pub struct FilledNode {
-    /// Memory of all its processes when that was largest, during the writes.
+    /// Peak total memory of the node's processes during the writes.
     pub largest: Memory,
-    /// Memory of all its processes, once sizes have settled.
+    /// Total memory of the node's processes after the data size has settled.
     pub after: Memory,
-    /// Memory of each process, at that time.
+    /// Memory of each process after the data size has settled.
     pub processes: Vec<(&'static str, Memory)>,
     /// Size of the state machine's files.
     pub data_bytes: u64,
@@ -42,10 +42,10 @@ pub struct FilledNode {
     pub log_bytes: u64,
 }
 
-/// Writes `args.keys` keys, then waits until sizes have settled.
+/// Writes `args.keys` keys, then waits until the data size has settled.
 ///
 /// # Errors
-/// A write fails, or a process has died.
+/// Returns an error if a write fails or a process dies.
 pub async fn fill(servers: &Servers, args: &Args) -> Result<Filled, String> {
     let processes = servers.all_processes();
     let memory = |node: usize| Memory::sum(processes[node].iter().map(|(_, pid)| *pid));
@@ -70,7 +70,7 @@ pub async fn fill(servers: &Servers, args: &Args) -> Result<Filled, String> {
     };
     writing.finish(SAMPLE_INTERVAL, sample).await?;
     let time_us = micros(began.elapsed());
-    eprintln!("  written in {:?}; waiting until sizes settle", began.elapsed());
+    eprintln!("  written in {:?}; waiting for the data size to settle", began.elapsed());
     let settled_us = bulk::await_settled(servers, SETTLE_LIMIT).await;
     let nodes = (0..servers.count())
         .map(|node| {

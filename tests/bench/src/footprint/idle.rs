@@ -1,4 +1,4 @@
-//! Memory and CPU time of nodes without requests.
+//! Measures the memory and CPU usage of idle nodes.
 
 use crate::system::Servers;
 use crate::usage::{self, Memory};
@@ -9,12 +9,12 @@ use std::time::{Duration, Instant};
 /// Memory and CPU time of one idle node.
 #[derive(Debug, Serialize)]
 pub struct IdleNode {
-    /// The same figures for each of its processes.
+    /// Resource usage of each of the node's processes.
     pub processes: Vec<IdleProcess>,
 }
 
 impl IdleNode {
-    /// Memory of all its processes.
+    /// Returns the total memory of the node's processes.
     pub fn memory(&self) -> Memory {
         let mut all = Memory::default();
         for process in &self.processes {
@@ -23,7 +23,7 @@ impl IdleNode {
         all
     }
 
-    /// CPU time of all its processes, in percent of a core.
+    /// Returns the total CPU usage of the node's processes as a percentage of one core.
     pub fn cpu_percent(&self) -> f64 {
         self.processes.iter().map(IdleProcess::cpu_percent).sum()
     }
@@ -44,16 +44,16 @@ pub struct IdleProcess {
 }
 
 impl IdleProcess {
-    /// CPU time in percent of a core.
+    /// Returns the CPU usage as a percentage of one core.
     pub fn cpu_percent(&self) -> f64 {
         self.cpu_us as f64 / self.time_us.max(1) as f64 * 100.0
     }
 }
 
-/// Returns what the nodes use in `time` without requests.
+/// Measures the resource usage of the idle nodes over `time`.
 ///
 /// # Errors
-/// A process has died.
+/// Returns an error if a process dies.
 pub async fn measure(servers: &Servers, time: Duration) -> Result<Vec<IdleNode>, String> {
     let nodes = servers.all_processes();
     let used = |pid| usage::cpu(pid).unwrap_or_default();

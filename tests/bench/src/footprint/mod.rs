@@ -1,6 +1,8 @@
-//! `maree-db-bench footprint`: memory, CPU time and disk space of idle and filled nodes, and durations of restarts.
+//! `maree-db-bench footprint`: measures the memory, CPU and disk usage of idle and populated nodes, and their restart
+//! times.
 //!
-//! Phases of each system's cluster: idle, daemons killed with hardly any data, filled, nodes and daemons restarted with all the data.
+//! For each system, the benchmark observes the idle cluster, kills daemons while it is almost empty, populates it, and
+//! then restarts nodes and daemons with the full data set.
 
 mod fill;
 pub(crate) mod idle;
@@ -18,40 +20,41 @@ use serde::Serialize;
 use std::path::PathBuf;
 use std::time::Duration;
 
-/// Options of the measurement.
+/// Command-line options of the benchmark.
 #[derive(Debug, clap::Args)]
 pub struct Args {
-    /// Systems and their APIs.
+    /// Systems and APIs to benchmark.
     #[arg(long, value_delimiter = ',', default_values = ["maree-grpc", "etcd"])]
     pub systems: Vec<Api>,
-    /// Seconds that the nodes are left alone and watched.
+    /// Time to observe the idle nodes, in seconds.
     #[arg(long, default_value_t = 60)]
     pub idle_seconds: u64,
-    /// Keys that are written; 0: the measurement ends before.
+    /// Number of keys to write. Use 0 to stop after the idle phase.
     #[arg(long, default_value_t = 1_000_000)]
     pub keys: u64,
-    /// Bytes of a key and its value together; the key takes 16.
+    /// Combined size of a key and its value in bytes. Keys are 16 bytes long.
     #[arg(long, default_value_t = 100, value_parser = clap::value_parser!(u64).range(16..))]
     pub pair_bytes: u64,
-    /// Puts in a transaction.
+    /// Number of puts per transaction.
     #[arg(long, default_value_t = 100, value_parser = clap::value_parser!(u64).range(1..=128))]
     pub txn_puts: u64,
-    /// Clients that write at the same time.
+    /// Number of concurrent writers.
     #[arg(long, default_value_t = 16, value_parser = RangedU64ValueParser::<usize>::new().range(1..))]
     pub clients: usize,
-    /// How often a node is stopped, and how often it is killed.
+    /// Number of node restarts of each kind: after a graceful stop and after a kill.
     #[arg(long, default_value_t = 3)]
     pub restarts: u32,
-    /// How often each daemon of the leader is killed, empty and filled.
+    /// Number of times to kill each of the leader's daemons, both before and after writing the keys.
     #[arg(long, default_value_t = 3)]
     pub rounds: u32,
-    /// Lines for the configuration of each node of Maree-DB, for example `[limits]` and, below it, `requests_in_flight_max = 256`.
+    /// Extra configuration lines for each Maree-DB node, for example `[limits]` followed by the line
+    /// `requests_in_flight_max = 256`.
     #[arg(long, default_value = "")]
     pub config: String,
-    /// Directory for data and logs, made anew.
+    /// Directory for data and logs. It is emptied before the run.
     #[arg(long, default_value = "target/footprint")]
     pub dir: PathBuf,
-    /// Writes all figures as JSON to this file.
+    /// Write all results to this file as JSON.
     #[arg(long)]
     pub json: Option<PathBuf>,
 }
@@ -61,19 +64,20 @@ struct Figures {
     system: Api,
     idle_ms: u64,
     idle: Vec<IdleNode>,
-    /// Kills of the leader's daemons before the keys are written.
+    /// Results of killing the leader's daemons before the keys are written.
     kills_empty: Vec<Round>,
     filled: Option<Filled>,
     #[serde(rename = "back")]
     restarts: Vec<Restart>,
-    /// Kills of the leader's daemons with all keys there.
+    /// Results of killing the leader's daemons after the keys are written.
     kills_filled: Vec<Round>,
 }
 
-/// Runs everything and prints the tables.
+/// Runs all phases and prints the tables.
 ///
 /// # Errors
-/// A cluster does not start, a request fails, or a process dies that was not killed. What was measured before is printed all the same.
+/// Returns an error if a cluster does not start, a request fails, or a process dies unexpectedly. Partial results are
+/// still printed.
 pub async fn run(args: &Args) -> Result<(), String> {
     check_installed(&args.systems)?;
     let run_dir = directory::lock_and_empty(&args.dir)?;
@@ -91,7 +95,7 @@ pub async fn run(args: &Args) -> Result<(), String> {
 
 async fn systems(args: &Args, run_dir: &RunDirectory, all: &mut Vec<Figures>) -> Result<(), String> {
     for system in &args.systems {
-        eprintln!("{system}: three nodes start");
+        eprintln!("{system}: starting three nodes");
         let mut servers = Servers::start(&Plan::new(*system, &args.config), run_dir).await?;
         let mut figures = measure_idle(args, &servers).await?;
         let done = measure_filled(args, &mut servers, &mut figures).await;
@@ -120,13 +124,13 @@ async fn measure_filled(args: &Args, servers: &mut Servers, figures: &mut Figure
     if args.keys == 0 {
         return Ok(());
     }
-    eprintln!("  daemons of the leader are killed, {} rounds", args.rounds);
+    eprintln!("  killing the leader's daemons, {} rounds", args.rounds);
     figures.kills_empty = restart::kill_daemons(servers, args.rounds, "empty-").await?;
-    eprintln!("  {} keys are written", args.keys);
+    eprintln!("  writing {} keys", args.keys);
     figures.filled = Some(fill::fill(servers, args).await?);
-    eprintln!("  nodes are ended and started, {} times", 2 * args.restarts);
+    eprintln!("  restarting nodes {} times", 2 * args.restarts);
     figures.restarts = restart::restart_nodes(servers, args.restarts).await?;
-    eprintln!("  daemons of the leader are killed, {} rounds", args.rounds);
+    eprintln!("  killing the leader's daemons, {} rounds", args.rounds);
     figures.kills_filled = restart::kill_daemons(servers, args.rounds, "filled-").await?;
     Ok(())
 }

@@ -21,9 +21,9 @@ fn columns(memory: Memory) -> String {
 }
 
 /// Prints the results of all systems.
-#[allow(clippy::print_stdout, reason = "its output is its purpose")]
+#[allow(clippy::print_stdout, reason = "the benchmark prints its results")]
 pub fn print(args: &Args, all: &[Figures]) {
-    println!("memory in MiB: PSS, of that heap, executable, shared memory; CPU in percent of a core");
+    println!("memory columns in MiB: total PSS, heap, executable, shared memory; CPU in percent of one core");
     for figures in all {
         println!("\n{}: idle for {} s", figures.system, figures.idle_ms / 1000);
         for (number, node) in figures.idle.iter().enumerate() {
@@ -40,7 +40,7 @@ pub fn print(args: &Args, all: &[Figures]) {
         }
         if let Some(filled) = &figures.filled {
             println!(
-                "{}: {} keys of {} bytes, written in {:.1} s ({} transactions tried again), settled after {}",
+                "{}: {} keys of {} bytes, written in {:.1} s ({} transaction retries), settled after {}",
                 figures.system,
                 filled.keys,
                 args.pair_bytes,
@@ -55,7 +55,7 @@ pub fn print(args: &Args, all: &[Figures]) {
                 println!("  {:<6} {:<11} {}", number + 1, "all", columns(node.after));
                 println!("  {:<6} {:<11} {}", number + 1, "largest", columns(node.largest));
                 println!(
-                    "  {:<6} {:<11} {:.0} bytes of data and {:.0} of log a key",
+                    "  {:<6} {:<11} {:.0} data bytes and {:.0} log bytes per key",
                     number + 1,
                     "disk",
                     node.data_bytes as f64 / filled.keys as f64,
@@ -69,7 +69,7 @@ pub fn print(args: &Args, all: &[Figures]) {
             some.sort_by_key(|restart| restart.read_us);
             if let (Some(middle), Some(last)) = (some.get(some.len() / 2), some.last()) {
                 println!(
-                    "{}: a node that was {} answers a linearizable read after {:.0} ms (median), {:.0} (maximum)",
+                    "{}: a node that was {} serves a linearizable read after {:.0} ms (median), {:.0} (maximum)",
                     figures.system,
                     if graceful { "stopped" } else { "killed" },
                     middle.read_us as f64 / 1000.0,
@@ -82,7 +82,7 @@ pub fn print(args: &Args, all: &[Figures]) {
     }
 }
 
-#[allow(clippy::print_stdout, reason = "its output is its purpose")]
+#[allow(clippy::print_stdout, reason = "the benchmark prints its results")]
 fn kills(rounds: &[Round], when: &str) {
     for daemon in DAEMONS {
         let some: Vec<&Round> = rounds.iter().filter(|round| round.daemon == daemon).collect();
@@ -92,8 +92,7 @@ fn kills(rounds: &[Round], when: &str) {
         let (median, maximum) = median_and_max_stall_ms(&some);
         let unchanged = some.iter().filter(|round| round.kept_leader()).count();
         println!(
-            "  {when:<7} {daemon:<11} killed: longest delay a client {median:.0} ms (median), {maximum:.0} (maximum); \
-             term and leader unchanged {unchanged}/{}",
+            "  {when:<7} {daemon:<11} killed: longest delay per client {median:.0} ms (median), {maximum:.0} (maximum); term and leader unchanged {unchanged}/{}",
             some.len()
         );
     }

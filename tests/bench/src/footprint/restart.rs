@@ -1,4 +1,4 @@
-//! How long nodes and daemons take to serve again after they were stopped or killed.
+//! Measures how long nodes and daemons take to serve again after being stopped or killed.
 
 use crate::system::{Client, Servers, Stop};
 use mareedb_testbed::cluster::DAEMONS;
@@ -7,9 +7,9 @@ use mareedb_testbed::load::{Load, Plan, check, micros};
 use serde::Serialize;
 use std::time::{Duration, Instant};
 
-/// A node that does not serve after this is an error.
+/// Maximum time for a restarted node to serve requests.
 const RESTART_LIMIT: Duration = Duration::from_secs(60);
-/// Time between two attempts to read from it.
+/// Interval between attempts to read from a restarted node.
 const RETRY: Duration = Duration::from_millis(5);
 
 /// One restart of a node.
@@ -17,18 +17,18 @@ const RETRY: Duration = Duration::from_millis(5);
 pub struct Restart {
     /// Index of the node.
     pub node: usize,
-    /// Stopped with SIGTERM; otherwise all its processes were killed.
+    /// Whether the node was stopped with SIGTERM, as opposed to having all its processes killed.
     pub graceful: bool,
-    /// Time until all its processes had ended.
+    /// Time until all of the node's processes had exited.
     pub end_us: u64,
-    /// Time from its start until it answered a linearizable read.
+    /// Time from starting the node until it served a linearizable read.
     pub read_us: u64,
 }
 
-/// Stops nodes in turn, `times` gracefully and `times` with SIGKILL, and starts each again.
+/// Restarts nodes in turn. Each of the `times` iterations stops a node once gracefully and once with SIGKILL.
 ///
 /// # Errors
-/// A node does not serve again.
+/// Returns an error if a node does not serve requests after its restart.
 pub async fn restart_nodes(servers: &mut Servers, times: u32) -> Result<Vec<Restart>, String> {
     let mut all = Vec::new();
     for time in 0..times as usize {
@@ -37,13 +37,13 @@ pub async fn restart_nodes(servers: &mut Servers, times: u32) -> Result<Vec<Rest
             let began = Instant::now();
             servers.stop_node(node, how).await?;
             let end_us = micros(began.elapsed());
-            // Until the others serve without it, so that it has a log to catch up with.
+            // Wait until the other nodes serve without this one, so that it has log entries to catch up on.
             await_read(servers, (node + 1) % servers.count()).await?;
             let began = Instant::now();
             servers.start_node(node)?;
             await_read(servers, node).await?;
             let read_us = micros(began.elapsed());
-            eprintln!("  node {node}, {how:?}: back in {} ms", read_us / 1000);
+            eprintln!("  node {node}, {how:?}: serving again after {} ms", read_us / 1000);
             all.push(Restart { node, graceful: how == Stop::Graceful, end_us, read_us });
             if let Some(cluster) = servers.cluster() {
                 cluster.await_healthy(RESTART_LIMIT).await?;
@@ -56,7 +56,7 @@ pub async fn restart_nodes(servers: &mut Servers, times: u32) -> Result<Vec<Rest
     Ok(all)
 }
 
-/// Waits until a node answers a linearizable read.
+/// Waits until a node serves a linearizable read.
 async fn await_read(servers: &Servers, node: usize) -> Result<(), String> {
     let end = Instant::now() + RESTART_LIMIT;
     loop {
@@ -67,16 +67,16 @@ async fn await_read(servers: &Servers, node: usize) -> Result<(), String> {
         match read.await {
             Ok(()) => return Ok(()),
             Err(why) if Instant::now() > end => return Err(why),
-            // Polled: nothing announces that the port is open.
+            // Poll, because there is no notification when the port opens.
             Err(_) => tokio::time::sleep(RETRY).await,
         }
     }
 }
 
-/// Kills each daemon of the leader's node in turn under a light load; none of etcd, which has no daemons.
+/// Kills each of the leader's daemons in turn under a light load. Does nothing for etcd, which has no daemons.
 ///
 /// # Errors
-/// A daemon does not run again, or a write is lost.
+/// Returns an error if a daemon does not restart or a write is lost.
 pub async fn kill_daemons(servers: &Servers, rounds: u32, prefix: &str) -> Result<Vec<Round>, String> {
     let Some(cluster) = servers.cluster() else {
         return Ok(Vec::new());

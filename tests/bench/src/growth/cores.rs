@@ -1,7 +1,7 @@
-//! Tells nodes that the machine has another number of processors.
+//! Overrides the number of CPUs that nodes detect.
 //!
-//! Libraries size their parts by that number, a cache for example. A library that is loaded into the nodes before all others answers the question
-//! for them. It reads the number from a file, so that a restart is enough to change it.
+//! Some libraries size data structures such as caches by the CPU count. A preloaded library overrides
+//! `sched_getaffinity` in the nodes. It reads the count from a file, so changing the count requires only a restart.
 
 use crate::system::Servers;
 use std::ffi::OsString;
@@ -26,7 +26,7 @@ int sched_getaffinity(pid_t pid, size_t size, cpu_set_t *set) {
 }
 "#;
 
-/// The library, and the number that it tells.
+/// The preloaded library and the CPU count that it reports.
 pub(super) struct Cores {
     library: PathBuf,
     file: PathBuf,
@@ -37,7 +37,7 @@ impl Cores {
     /// Builds the library in `dir`.
     ///
     /// # Errors
-    /// There is no C compiler.
+    /// Returns an error if no C compiler is installed.
     pub(super) fn new(dir: &Path, number: u32) -> Result<Cores, String> {
         let source = dir.join("cores.c");
         let mut cores = Cores { library: dir.join("cores.so"), file: dir.join("cores"), number };
@@ -48,13 +48,13 @@ impl Cores {
             .status()
             .map_err(|error| format!("cc: {error}; on Debian: apt-get install gcc"))?;
         if !built.success() {
-            return Err(format!("cc ended with {built}"));
+            return Err(format!("cc failed with {built}"));
         }
         cores.set(number)?;
         Ok(cores)
     }
 
-    /// The command in front of a node's.
+    /// Returns the command prefix that preloads the library into a node.
     pub(super) fn launcher(&self) -> Vec<OsString> {
         let variable = |name: &str, path: &Path| {
             let mut text = OsString::from(name);
@@ -64,25 +64,25 @@ impl Cores {
         vec!["env".into(), variable("LD_PRELOAD=", &self.library), variable("MAREEDB_BENCH_CORES=", &self.file)]
     }
 
-    /// The number that nodes are told.
+    /// Returns the CPU count that is reported to nodes.
     pub(super) fn number(&self) -> u32 {
         self.number
     }
 
-    /// Sets the number for processes that are started from now on.
+    /// Sets the CPU count for processes started after this call.
     pub(super) fn set(&mut self, number: u32) -> Result<(), String> {
         std::fs::write(&self.file, number.to_string()).map_err(|error| error.to_string())?;
         self.number = number;
         Ok(())
     }
 
-    /// Checks that all processes of the nodes have the library: otherwise they have counted the machine's processors.
+    /// Checks that every node process has loaded the library. A process without it sees the real CPU count.
     pub(super) fn check(&self, servers: &Servers) -> Result<(), String> {
         for (name, pid) in servers.all_processes().into_iter().flatten() {
             let maps =
                 std::fs::read_to_string(format!("/proc/{pid}/maps")).map_err(|error| format!("{name}: {error}"))?;
             if !maps.contains(&*self.library.to_string_lossy()) {
-                return Err(format!("{name} runs without {}", self.library.display()));
+                return Err(format!("{name} has not loaded {}", self.library.display()));
             }
         }
         Ok(())

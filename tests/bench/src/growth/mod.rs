@@ -1,6 +1,7 @@
-//! `maree-db-bench growth`: what a get, a put and the first key of a queue cost with few keys, with many, and behind many deletions.
+//! `maree-db-bench growth`: measures the cost of gets, puts and queue head lookups with few keys, with many keys, and
+//! after many deletions.
 //!
-//! The data grows in stages on one cluster. At each stage the same loads are measured with each number of processors that the nodes are told of.
+//! The data set grows in stages on one cluster. Each stage runs the same workloads with each simulated CPU count.
 
 mod cores;
 mod queue;
@@ -17,61 +18,63 @@ use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 const OPERATIONS: [Operation; 3] = [Operation::Get, Operation::Put, Operation::First];
-/// The loads of the table: these, and the one of [`queue::take`].
+/// Workload names in the report: one for each of [`OPERATIONS`], and one for [`queue::consume`].
 const LOADS: [&str; 4] = ["get", "put", "first", "take"];
 const VALUE_BYTES: usize = 84;
 const TXN_PUTS: u64 = 100;
 const WRITERS: usize = 16;
-/// Time before each measurement in which caches fill: the nodes may have been started just before.
+/// Time for caches to fill before each measurement, since the nodes may have just restarted.
 const WARM_UP: Duration = Duration::from_secs(2);
-/// Longest wait for merges before a stage is measured.
+/// Maximum time to wait for compactions before measuring a stage.
 const SETTLE_LIMIT: Duration = Duration::from_secs(120);
-/// Time between two messages about progress.
+/// Interval between progress messages.
 const PROGRESS: Duration = Duration::from_secs(10);
 
-/// Options of the measurement.
+/// Command-line options of the benchmark.
 #[derive(Debug, clap::Args)]
 pub struct Args {
-    /// Numbers of keys at which it is measured, in ascending order.
+    /// Key counts at which to measure, in ascending order.
     #[arg(long, value_delimiter = ',', default_values_t = [10_000, 10_000_000], value_parser = clap::value_parser!(u64).range(1..))]
     pub keys: Vec<u64>,
-    /// Keys of a queue that are written and deleted at the end, before its first one is asked for; 0: none.
+    /// Number of queue keys to write and delete in the last stage, before looking up the queue's first key. Use 0 to
+    /// skip this stage.
     #[arg(long, default_value_t = 1_000_000)]
     pub deletions: u64,
-    /// Numbers of processors that the nodes are told of, whatever the machine has.
+    /// CPU counts to report to the nodes, regardless of the machine's real count.
     #[arg(long, value_delimiter = ',', default_values_t = [2, 16])]
     pub cores: Vec<u32>,
-    /// Nodes. What grows is in each node: one alone shows it with the least beside it.
+    /// Number of nodes. Data growth affects each node alike, so a single node shows it with the least noise.
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u8).range(1..=5))]
     pub nodes: u8,
-    /// Clients, each with one request at a time.
+    /// Number of clients. Each client has one request in flight.
     #[arg(long, default_value_t = 16, value_parser = RangedU64ValueParser::<usize>::new().range(1..))]
     pub clients: usize,
-    /// Seconds of each measurement.
+    /// Duration of each measurement in seconds.
     #[arg(long, default_value_t = 4, value_parser = clap::value_parser!(u64).range(1..))]
     pub seconds: u64,
-    /// Seconds that writing the keys may take: after that the measurement goes on with those that are there, and says how many.
+    /// Time limit for writing the keys, in seconds. When it expires, the benchmark continues with the keys written so
+    /// far and reports their number.
     #[arg(long, default_value_t = 900)]
     pub fill_seconds: u64,
-    /// Lines for the configuration of each node, for example `[storage]` and, below it, `cache_bytes = 268435456`.
+    /// Extra configuration lines for each node, for example `[storage]` followed by the line `cache_bytes = 268435456`.
     #[arg(long, default_value = "")]
     pub config: String,
-    /// Directory for data and logs, made anew, and emptied at the end.
+    /// Directory for data and logs. It is emptied before the run and after a successful run.
     #[arg(long, default_value = "target/growth")]
     pub dir: PathBuf,
-    /// Writes all figures as JSON to this file.
+    /// Write all results to this file as JSON.
     #[arg(long)]
     pub json: Option<PathBuf>,
 }
 
-/// How much data there is.
+/// Size of the data set at one stage.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 struct Stage {
     keys: u64,
     deletions: u64,
 }
 
-/// Result of one load.
+/// Result of one workload.
 #[derive(Debug, Serialize)]
 struct Row {
     #[serde(flatten)]
@@ -82,18 +85,19 @@ struct Row {
     figures: Figures,
 }
 
-/// Runs it and prints a table.
+/// Runs the benchmark and prints a table.
 ///
 /// # Errors
-/// The keys do not ascend, a node does not start or dies, or a request fails. What was measured before is printed all the same.
+/// Returns an error if the key counts are not ascending, a node does not start or dies, or a request fails. Partial
+/// results are still printed.
 pub async fn run(args: &Args) -> Result<(), String> {
     if args.keys.is_empty() || args.cores.is_empty() || !args.keys.is_sorted_by(|a, b| a < b) {
-        return Err("--keys and --cores take one number or more, those of keys ascending".into());
+        return Err("--keys and --cores each need at least one value, and --keys must be in ascending order".into());
     }
     let run_dir = directory::lock_and_empty(&args.dir)?;
     let mut results = Results::default();
     let done = measure(args, &run_dir, &mut results).await;
-    // Logs say why something has failed.
+    // Keep the logs after a failure, for diagnosis.
     if done.is_ok() {
         run_dir.empty()?;
     }
@@ -111,7 +115,7 @@ pub async fn run(args: &Args) -> Result<(), String> {
     }
 }
 
-/// Result of [`queue::look_first`].
+/// Result of [`queue::measure_first_lookup`].
 #[derive(Debug, Serialize)]
 struct Look {
     #[serde(flatten)]
@@ -142,7 +146,7 @@ async fn measure(args: &Args, run_dir: &RunDirectory, results: &mut Results) -> 
         }
     }
     if args.deletions > 0 {
-        eprintln!("a queue of {} keys is written and deleted", args.deletions);
+        eprintln!("writing and deleting a queue of {} keys", args.deletions);
         queue::write(&run.servers, 0..args.deletions).await?;
         queue::delete(&run.servers, args.deletions).await?;
         stage.deletions = args.deletions;
@@ -152,7 +156,7 @@ async fn measure(args: &Args, run_dir: &RunDirectory, results: &mut Results) -> 
     run.servers.stop().await
 }
 
-/// Writes the keys with these numbers; returns how many there are then.
+/// Writes the keys with the given numbers and returns the resulting total key count.
 async fn fill(args: &Args, servers: &Servers, numbers: std::ops::Range<u64>) -> Result<u64, String> {
     let (first, end) = (numbers.start, numbers.end);
     let plan = bulk::Plan {
@@ -170,7 +174,7 @@ async fn fill(args: &Args, servers: &Servers, numbers: std::ops::Range<u64>) -> 
         let seconds = (now.0 - last.0).as_secs_f64();
         if seconds >= 1.0 {
             let rate = (now.1 - last.1) as f64 / seconds;
-            eprintln!("  {} of {end} keys, {rate:.0} a second", now.1);
+            eprintln!("  {} of {end} keys, {rate:.0} per second", now.1);
             last = now;
         }
     };
@@ -181,23 +185,23 @@ async fn fill(args: &Args, servers: &Servers, numbers: std::ops::Range<u64>) -> 
     } else {
         let reached = writing.stop();
         writing.finish(PROGRESS, |_| {}).await?;
-        eprintln!("  {limit:?} are over: {reached} of {end} keys are there");
+        eprintln!("  time limit of {limit:?} reached: {reached} of {end} keys written");
     }
     let keys = writing.reached();
     let rate = (keys - first) as f64 / began.elapsed().as_secs_f64();
-    eprintln!("  {keys} keys are there, {rate:.0} a second");
+    eprintln!("  {keys} keys written, {rate:.0} per second");
     await_merges(servers).await;
     Ok(keys)
 }
 
 async fn await_merges(servers: &Servers) {
-    eprintln!("  waiting for merges");
+    eprintln!("  waiting for compactions");
     if bulk::await_settled(servers, SETTLE_LIMIT).await.is_none() {
-        eprintln!("  still merging after {SETTLE_LIMIT:?}: that is in the figures");
+        eprintln!("  still compacting after {SETTLE_LIMIT:?}; the results include this work");
     }
 }
 
-/// What all stages share.
+/// State shared by all stages.
 struct Run<'a> {
     args: &'a Args,
     servers: Servers,
@@ -208,7 +212,7 @@ struct Run<'a> {
 }
 
 impl Run<'_> {
-    /// Measures all loads with each number of processors, beginning with the one that the nodes run with.
+    /// Measures all workloads with each CPU count, starting with the current one.
     async fn measure(&mut self, stage: Stage) -> Result<(), String> {
         let time = Duration::from_secs(self.args.seconds);
         let mut order = self.args.cores.clone();
@@ -222,7 +226,7 @@ impl Run<'_> {
             check_keys(&self.servers, stage.keys).await?;
             let look = queue::look_first(&self.servers, self.first).await?;
             eprintln!(
-                "{number} cores, {} keys, {} deletions: the queue's first key was found in {:.1} ms, and another key's get waited for {:.1} ms",
+                "{number} cores, {} keys, {} deletions: finding the queue's first key took {:.1} ms, and a concurrent get of another key took up to {:.1} ms",
                 stage.keys, stage.deletions, look.found_ms, look.others_wait_ms
             );
             self.results.first_looks.push(Look { stage, cores: number, look });
@@ -250,16 +254,16 @@ impl Run<'_> {
     }
 }
 
-/// Checks that keys all over the data are there: absent ones would be read faster.
+/// Checks that a sample of keys from the whole data set exists. Missing keys would make reads appear faster.
 async fn check_keys(servers: &Servers, keys: u64) -> Result<(), String> {
-    let node = &servers.cluster().ok_or("no Maree-DB")?.nodes[0];
+    let node = &servers.cluster().ok_or("this benchmark requires a Maree-DB cluster")?.nodes[0];
     let mut client = node.client();
     for part in 0..100 {
         let key = bulk::scattered_key(keys * part / 100);
         let answer = client.get(&format!("/v1/kv/{key}")).await;
         let status = answer.map_err(|error| error.to_string())?.status;
         if status != 200 {
-            return Err(format!("key {key} was written and is answered with {status}"));
+            return Err(format!("key {key} was written, but reading it returned {status}"));
         }
     }
     Ok(())

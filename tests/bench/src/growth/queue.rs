@@ -1,4 +1,4 @@
-//! A queue: keys that are written at the end and deleted at the front.
+//! A queue workload, which appends keys at the tail and deletes them at the head.
 
 use crate::bulk::{self, Writing, scattered_key};
 use crate::system::{Figures, GrpcClient, QUEUE, Servers};
@@ -16,7 +16,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 use tokio::task::JoinSet;
 
-/// Keys at its end, which only [`take`] deletes.
+/// Number of keys at the tail of the queue, which only [`consume`] deletes.
 pub(super) const LEFT: u64 = 200_000;
 const TXN_OPERATIONS: u64 = 100;
 const CLIENTS: usize = 8;
@@ -39,9 +39,9 @@ pub(super) async fn write(servers: &Servers, numbers: Range<u64>) -> Result<(), 
     writing.finish(Duration::from_secs(10), |_| {}).await
 }
 
-/// Deletes its first keys, about in order.
+/// Deletes the first `keys` keys of the queue, roughly in order.
 pub(super) async fn delete(servers: &Servers, keys: u64) -> Result<(), String> {
-    let cluster = servers.cluster().ok_or("no Maree-DB")?;
+    let cluster = servers.cluster().ok_or("this benchmark requires a Maree-DB cluster")?;
     let next = Arc::new(AtomicU64::new(0));
     let mut clients = JoinSet::new();
     for client in 0..CLIENTS {
@@ -58,7 +58,7 @@ pub(super) async fn delete(servers: &Servers, keys: u64) -> Result<(), String> {
                 let done = client.request(Method::POST, path, &[], body.into(), REQUEST_TIMEOUT);
                 let done = done.await.map_err(|error| error.to_string())?;
                 if done.status != 200 {
-                    return Err(format!("a deletion: {}: {}", done.status, done.json()));
+                    return Err(format!("deletion failed: {}: {}", done.status, done.json()));
                 }
             }
         });
@@ -69,7 +69,7 @@ pub(super) async fn delete(servers: &Servers, keys: u64) -> Result<(), String> {
     Ok(())
 }
 
-/// A transaction that deletes these keys.
+/// Returns the JSON body of a transaction that deletes the given keys.
 fn deletions(numbers: Range<u64>) -> String {
     let mut body = String::from(r#"{"success":["#);
     for number in numbers.clone() {
@@ -79,26 +79,27 @@ fn deletions(numbers: Range<u64>) -> String {
     body + "]}"
 }
 
-/// The first look for the queue's first key after it was changed or the nodes were started.
+/// Timings of the first lookup of the queue's head after the queue changed or the nodes started.
 #[derive(Clone, Copy, Debug, Default, Serialize)]
 pub(super) struct FirstLook {
     /// Time until the key was found.
     pub(super) found_ms: f64,
-    /// The longest that another client waited for another key meanwhile.
+    /// Maximum latency of another client's concurrent reads of a different key.
     pub(super) others_wait_ms: f64,
 }
 
-/// Looks for the first key, whose number is `number`, through each node, while another client reads another key. Returns the longest times.
+/// Looks up the queue's first key through each node while another client reads a different key. Returns the maximum
+/// latencies.
 ///
 /// # Errors
-/// A request fails, or the first key is another one.
+/// Returns an error if a request fails or the first key does not have the given `number`.
 pub(super) async fn look_first(servers: &Servers, number: u64) -> Result<FirstLook, String> {
-    let cluster = servers.cluster().ok_or("no Maree-DB")?;
+    let cluster = servers.cluster().ok_or("this benchmark requires a Maree-DB cluster")?;
     let mut longest = FirstLook::default();
     for node in &cluster.nodes {
         let (mut client, mut other) = (node.client(), node.client());
         let get = format!("/v1/kv/{}", scattered_key(0));
-        // Connected before.
+        // Open the connections before measuring.
         for client in [&mut client, &mut other] {
             read(client, &get).await?;
         }
@@ -147,13 +148,15 @@ fn check_first(answer: &Value, number: u64) -> Result<(), String> {
     Err(format!("the queue's first key is not {expected}: {answer}"))
 }
 
-/// One consumer: looks for the first key and deletes it, again and again, for this long. The latencies are those of the looks, the CPU time that of both.
-/// `first` is the number of the first key, and is kept up to date.
+/// Runs one consumer that repeatedly looks up and deletes the first key for the duration `time`.
+///
+/// The latencies cover only the lookups, while the CPU time also covers the deletions. `first` is the number of the
+/// first key and advances with each deletion.
 ///
 /// # Errors
-/// A request fails, or the queue's first key is not the one that follows the last one.
+/// Returns an error if a request fails or the first key is not the successor of the last deleted key.
 pub(super) async fn take(servers: &Servers, first: &mut u64, time: Duration) -> Result<Figures, String> {
-    let cluster = servers.cluster().ok_or("no Maree-DB")?;
+    let cluster = servers.cluster().ok_or("this benchmark requires a Maree-DB cluster")?;
     let mut client = cluster.nodes[0].client();
     let look = format!("/v1/kv?prefix={QUEUE}&limit=1&encoding=utf8");
     let mut latencies = histogram();
@@ -169,7 +172,7 @@ pub(super) async fn take(servers: &Servers, first: &mut u64, time: Duration) -> 
         let done = client.request(Method::POST, path, &[], body.into(), REQUEST_TIMEOUT);
         let done = done.await.map_err(|error| error.to_string())?;
         if done.status != 200 {
-            return Err(format!("a deletion: {}: {}", done.status, done.json()));
+            return Err(format!("deletion failed: {}: {}", done.status, done.json()));
         }
         *first += 1;
     }

@@ -2,8 +2,8 @@
 
 use super::{Args, LOADS, Results, Row, Stage};
 
-/// Prints a line for each load and number of processors, with a group of columns for each stage.
-#[allow(clippy::print_stdout, reason = "its output is its purpose")]
+/// Prints one line per workload and CPU count, with a group of columns for each stage.
+#[allow(clippy::print_stdout, reason = "the benchmark prints its results")]
 pub(super) fn print(args: &Args, results: &Results) {
     let rows = &results.loads;
     let mut stages: Vec<Stage> = rows.iter().map(|row| row.stage).collect();
@@ -16,7 +16,7 @@ pub(super) fn print(args: &Args, results: &Results) {
         for load in LOADS {
             let of_line = |row: &&Row| (row.cores, &*row.load) == (*cores, load);
             let line: Vec<&Row> = rows.iter().filter(of_line).collect();
-            // Something failed before its turn.
+            // The run failed before it reached this workload.
             if line.is_empty() {
                 continue;
             }
@@ -31,11 +31,11 @@ pub(super) fn print(args: &Args, results: &Results) {
         }
     }
     println!(
-        "first: the first key of a queue. take: one client finds it and deletes it, again and again; latencies of the finding, CPU of both."
+        "first: look up the first key of a queue. take: one client repeatedly looks up and deletes that key; latency covers the lookup, CPU time covers both."
     );
     for look in results.first_looks.iter().filter(|look| look.stage.deletions > 0) {
         println!(
-            "{} cores: the first look behind the deletions took {:.0} ms, and held up a get of another key for {:.0} ms",
+            "{} cores: the first lookup after the deletions took {:.0} ms and delayed a get of another key for {:.0} ms",
             look.cores, look.look.found_ms, look.look.others_wait_ms
         );
     }

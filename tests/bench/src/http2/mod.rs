@@ -1,7 +1,8 @@
-//! A minimal gRPC client over HTTP/2 (RFC 9113), without I/O. A call costs a microsecond: load generators share the machine with the servers.
+//! A minimal sans-I/O gRPC client over HTTP/2 (RFC 9113).
 //!
-//! Two things make it cheap: the headers of a method's calls are the same bytes, and SETTINGS_HEADER_TABLE_SIZE 0 forbids the server a dynamic table, so
-//! that equal answers are equal bytes, which are decoded once.
+//! Load generators share the machine with the servers, so calls must be cheap. A call costs about a microsecond, for
+//! two reasons. All calls to a method send the same header bytes. And setting SETTINGS_HEADER_TABLE_SIZE to 0 disables
+//! the server's dynamic table, so identical responses have identical bytes and are decoded only once.
 
 use crate::outcome::Outcome;
 use bytes::{Buf, BufMut, Bytes, BytesMut};
@@ -11,21 +12,21 @@ use std::net::SocketAddr;
 use std::time::Instant;
 
 const FRAME_HEADER: usize = 9;
-/// The largest frame, which is the default of SETTINGS_MAX_FRAME_SIZE.
+/// Maximum frame size, which is the default of SETTINGS_MAX_FRAME_SIZE.
 const FRAME_MAX: usize = 16 << 10;
-/// What the server may send on the connection beyond the first 64 KiB. It must never wait for a client in the middle of an answer: other clients let it
-/// send megabytes, too.
+/// Increment of the connection's receive window beyond the initial 64 KiB. The server must never block on flow control
+/// in the middle of a response, since other clients also grant it megabytes.
 const WINDOW_MORE: u32 = 1 << 30;
-/// Received data is acknowledged with WINDOW_UPDATE when it is this much.
+/// Number of received bytes after which the client sends a WINDOW_UPDATE.
 const UNACKNOWLEDGED_MAX: u32 = 1 << 20;
-/// Decoded answers that are kept; a date makes them different each second.
+/// Maximum number of cached decoded responses. The date header changes their bytes every second.
 const DECODED_MAX: usize = 64;
-/// Bytes before a gRPC message: whether it is compressed, and its length.
+/// Size of the gRPC message prefix, which holds the compression flag and the length.
 const MESSAGE_HEADER: usize = 5;
-/// The smallest dynamic table in which the headers of some methods fit.
+/// Minimum dynamic table size that holds the headers of a few methods.
 const TABLE_MIN: u32 = 1 << 10;
 
-/// The code of RST_STREAM for a stream that is no longer needed.
+/// RST_STREAM error code for a stream that is no longer needed.
 const CANCEL: u32 = 8;
 
 mod kind {
@@ -38,22 +39,22 @@ mod kind {
     pub const WINDOW_UPDATE: u8 = 8;
 }
 mod flag {
-    /// In DATA and HEADERS.
+    /// Valid in DATA and HEADERS frames.
     pub const END_STREAM: u8 = 1;
-    /// In SETTINGS and PING.
+    /// Valid in SETTINGS and PING frames.
     pub const ACK: u8 = 1;
     pub const END_HEADERS: u8 = 4;
     pub const PADDED: u8 = 8;
     pub const PRIORITY: u8 = 32;
 }
 
-/// A connection's state: takes received bytes, and has those to be sent.
+/// The state of one connection. It consumes received bytes and buffers outgoing bytes.
 pub struct Http2 {
     /// Bytes to be sent.
     pub out: BytesMut,
     input: BytesMut,
     headers: RequestHeaders,
-    /// When each call from stream `first` on was started; `None`: it was answered.
+    /// Start time of each call, beginning with stream `first`. Completed calls are `None`.
     in_flight: VecDeque<Option<Instant>>,
     first: u32,
     outstanding: usize,
@@ -62,7 +63,7 @@ pub struct Http2 {
     window: i64,
     /// Flow control window of a new stream.
     stream_window: i64,
-    /// The rest of the last call's message, which waits for a window.
+    /// The unsent part of the last call's message, which is blocked by flow control.
     unsent: Option<Unsent>,
     unacknowledged: u32,
     going_away: bool,
@@ -76,27 +77,27 @@ struct Unsent {
     rest: Bytes,
 }
 
-/// Encodes the headers of requests (HPACK). What they have in common is sent once, and then stands in the server's dynamic table.
+/// HPACK encoder for request headers. Common fields are sent once and then referenced in the server's dynamic table.
 struct RequestHeaders {
     authority: String,
-    /// The paths that the table has, each with the number of its entry.
+    /// The paths in the dynamic table, with their entry numbers.
     paths: Vec<(&'static str, usize)>,
-    /// Entries of the table.
+    /// Number of entries in the dynamic table.
     entries: usize,
-    /// The server has no table: blocks without references to it, by path.
+    /// Header blocks without dynamic table references, by path. Set only when the dynamic table is disabled.
     whole: Option<Vec<(&'static str, Vec<u8>)>>,
-    /// The server has to be told that the table is empty now.
+    /// Whether the next block must notify the server that the table size is now 0.
     is_dropped: bool,
 }
 
 impl RequestHeaders {
-    /// Names in the static table, with the bits of a literal that is added to the dynamic one.
+    /// Static table index of the header name, with the prefix of a literal with incremental indexing.
     const PATH: u8 = 0x40 | 4;
     const AUTHORITY: u8 = 0x40 | 1;
     const CONTENT_TYPE: u8 = 0x40 | 31;
     const NEW_NAME: u8 = 0x40;
 
-    /// From now on the server has no table.
+    /// Stops using the server's dynamic table.
     fn drop_table(&mut self) {
         (self.whole, self.is_dropped) = (Some(Vec::new()), true);
     }
@@ -120,7 +121,7 @@ impl RequestHeaders {
             put_text(&mut block, value);
         }
         if std::mem::take(&mut self.is_dropped) {
-            // An update of the table's size to 0, once.
+            // Prepend a one-time update of the table size to 0.
             return [&[0x20], &block[..]].concat();
         }
         whole.push((path, block.clone()));
@@ -130,7 +131,8 @@ impl RequestHeaders {
     fn encode_with_table(&mut self, path: &'static str) -> Vec<u8> {
         // `:method: POST` and `:scheme: http`, from the static table.
         let mut block = vec![0x83, 0x86];
-        // Names with a colon come first. The entries are 0: authority, 1: the first path, 2 and 3: the other two fields, then more paths.
+        // Pseudo-headers must come first. Entry 0 is the authority, 1 is the first path, 2 and 3 are the other two
+        // fields, and later entries are additional paths.
         let new = self.entries == 0;
         if new {
             block.push(Self::AUTHORITY);
@@ -160,21 +162,21 @@ impl RequestHeaders {
         block
     }
 
-    /// A reference to an entry. The newest one has the lowest index, after the 61 of the static table.
+    /// Encodes a reference to a dynamic table entry. The newest entry has the lowest index after the 61 static entries.
     fn indexed(&self, number: usize) -> u8 {
-        0x80 | u8::try_from(61 + self.entries - number).expect("a few methods")
+        0x80 | u8::try_from(61 + self.entries - number).expect("only a few methods are called")
     }
 }
 
 fn put_text(block: &mut Vec<u8>, text: &str) {
-    // Longer ones would need more than one byte of length.
+    // Longer strings would need a multi-byte length.
     assert!(text.len() < 127, "{text} is too long");
     block.push(u8::try_from(text.len()).expect("just checked"));
     block.extend_from_slice(text.as_bytes());
 }
 
 impl Http2 {
-    /// A new connection to `addr`.
+    /// Creates the state of a new connection to `addr`.
     pub fn new(addr: SocketAddr) -> Http2 {
         let mut http2 = Http2 {
             out: BytesMut::from(&b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"[..]),
@@ -197,29 +199,32 @@ impl Http2 {
             going_away: false,
             decoded: HashMap::new(),
         };
-        // No table for headers, and windows for answers of any length: only the connection's is updated later.
+        // Disable the dynamic header table, and make stream windows large enough for any response. Only the connection
+        // window needs updates later.
         let settings = [0, 1, 0, 0, 0, 0, 0, 4, 0x7f, 0xff, 0xff, 0xff];
         http2.frame(kind::SETTINGS, 0, 0, &settings);
         http2.frame(kind::WINDOW_UPDATE, 0, 0, &WINDOW_MORE.to_be_bytes());
         http2
     }
 
-    /// Calls without an answer.
+    /// Returns the number of calls that await a response.
     pub fn outstanding(&self) -> usize {
         self.outstanding
     }
 
-    /// When the oldest call without an answer was started.
+    /// Returns the start time of the oldest outstanding call.
     pub fn oldest(&self) -> Option<Instant> {
         self.in_flight.front().copied().flatten()
     }
 
-    /// Whether the server's limits allow another call now. Its message may be larger than the windows: then the rest is sent as they open.
+    /// Returns whether the server's limits allow another call now. If its message exceeds the flow control windows, the
+    /// remainder is sent as they open.
     pub fn can_start(&self) -> bool {
         !self.going_away && self.outstanding < self.streams_max && self.window > 0 && self.unsent.is_none()
     }
 
-    /// Whether no more calls are possible: the server closes the connection, or stream ids run out.
+    /// Returns whether the connection can start no more calls, because the server is closing it or stream ids are
+    /// running out.
     pub fn is_exhausted(&self) -> bool {
         self.going_away || self.next() > u32::MAX / 4
     }
@@ -228,17 +233,17 @@ impl Http2 {
         self.first + 2 * u32::try_from(self.in_flight.len()).expect("bounded by streams")
     }
 
-    /// Starts a call of the method with this path.
+    /// Starts a call to the method at `path`.
     ///
     /// # Panics
-    /// The last call's message still waits for a window: [`Http2::can_start`] says so.
+    /// Panics if the previous message is still blocked by flow control. Check [`Http2::can_start`] first.
     pub fn call(&mut self, path: &'static str, message: &impl Message, now: Instant) {
-        assert!(self.unsent.is_none(), "a message waits for a window");
+        assert!(self.unsent.is_none(), "the previous message is still blocked by flow control");
         let len = message.encoded_len();
         let mut body = BytesMut::with_capacity(MESSAGE_HEADER + len);
         body.put_u8(0);
         body.put_u32(u32::try_from(len).unwrap_or(u32::MAX));
-        message.encode(&mut body).expect("it has room");
+        message.encode(&mut body).expect("the buffer has enough capacity");
         let stream = self.next();
         let headers = self.headers.encode(path);
         self.frame(kind::HEADERS, flag::END_HEADERS, stream, &headers);
@@ -261,7 +266,7 @@ impl Http2 {
             let is_whole = unsent.rest.is_empty();
             let flags = if is_whole { flag::END_STREAM } else { 0 };
             self.frame(kind::DATA, flags, unsent.stream, &part);
-            let bytes = i64::try_from(part.len()).expect("a frame is short");
+            let bytes = i64::try_from(part.len()).expect("the frame size is bounded");
             self.window -= bytes;
             unsent.window -= bytes;
             if !is_whole {
@@ -270,7 +275,7 @@ impl Http2 {
         }
     }
 
-    /// Forgets the rest of a message that the server no longer wants; whether there was one.
+    /// Discards the unsent part of a message that the server no longer needs. Returns whether there was one.
     fn drop_rest(&mut self, stream: u32) -> bool {
         let rest = self.unsent.take_if(|unsent| unsent.stream == stream);
         rest.is_some()
@@ -284,16 +289,17 @@ impl Http2 {
         self.out.put_slice(payload);
     }
 
-    /// Processes received bytes; calls `ended` for each call that they end, with the time of its start.
+    /// Processes received bytes. Calls `on_complete` with the start time and outcome of each call that completes.
     ///
     /// # Errors
-    /// The server breaks the protocol, or uses a part that is missing here; the connection must be closed.
+    /// Returns an error if the server violates the protocol or uses an unsupported feature. The caller must then close
+    /// the connection.
     pub fn take(&mut self, bytes: &[u8], mut ended: impl FnMut(Instant, Outcome)) -> Result<(), String> {
         self.input.extend_from_slice(bytes);
         while self.input.len() >= FRAME_HEADER {
             let len = usize::try_from((&self.input[..3]).get_uint(3)).expect("three bytes");
             if len > FRAME_MAX {
-                return Err(format!("a frame of {len} bytes"));
+                return Err(format!("frame of {len} bytes exceeds the maximum size"));
             }
             if self.input.len() < FRAME_HEADER + len {
                 break;
@@ -317,7 +323,7 @@ impl Http2 {
     ) -> Result<(), String> {
         match kind {
             kind::DATA => {
-                self.unacknowledged += u32::try_from(payload.len()).expect("a frame is short");
+                self.unacknowledged += u32::try_from(payload.len()).expect("the frame size is bounded");
                 if self.unacknowledged >= UNACKNOWLEDGED_MAX {
                     let unacknowledged = std::mem::take(&mut self.unacknowledged).to_be_bytes();
                     self.frame(kind::WINDOW_UPDATE, 0, 0, &unacknowledged);
@@ -327,9 +333,9 @@ impl Http2 {
                 }
             }
             kind::HEADERS if flags & flag::END_HEADERS == 0 => {
-                return Err("headers in several frames".into());
+                return Err("header blocks that span several frames are not supported".into());
             }
-            // Only the trailers have the status, not the headers before a message.
+            // The status is in the trailers, not in the headers that precede a message.
             kind::HEADERS if flags & flag::END_STREAM != 0 => {
                 let outcome = self.outcome(without_padding(flags, payload)?);
                 self.end(stream, outcome, ended);
@@ -347,7 +353,7 @@ impl Http2 {
                         [0, 4] => {
                             let more = i64::from(value) - self.stream_window;
                             self.stream_window += more;
-                            // It counts for open streams, too.
+                            // The setting also applies to open streams.
                             if let Some(unsent) = &mut self.unsent {
                                 unsent.window += more;
                             }
@@ -388,7 +394,7 @@ impl Http2 {
     }
 
     fn end(&mut self, stream: u32, outcome: Outcome, ended: &mut impl FnMut(Instant, Outcome)) {
-        // A stream may be reset after its end.
+        // A stream may be reset after it has completed.
         let at = stream.checked_sub(self.first).map(|past| past / 2);
         let at = at.and_then(|at| self.in_flight.get_mut(at as usize));
         let Some(began) = at.and_then(Option::take) else {
@@ -396,7 +402,7 @@ impl Http2 {
         };
         self.outstanding -= 1;
         if self.drop_rest(stream) {
-            // The server has answered before it had the whole message, and would wait for the rest.
+            // The server responded before it received the whole message, and would otherwise wait for the rest.
             self.frame(kind::RST_STREAM, 0, stream, &CANCEL.to_be_bytes());
         }
         ended(began, outcome);
@@ -406,7 +412,7 @@ impl Http2 {
         }
     }
 
-    /// Ends all calls without an answer, because the connection is lost.
+    /// Fails all outstanding calls after the connection is lost.
     pub fn fail_all(&mut self, mut ended: impl FnMut(Instant, Outcome)) {
         self.going_away = true;
         self.outstanding = 0;
@@ -418,7 +424,7 @@ impl Http2 {
 }
 
 fn without_padding(flags: u8, mut payload: &[u8]) -> Result<&[u8], String> {
-    let short = || "a short frame of headers".to_owned();
+    let short = || "truncated HEADERS frame".to_owned();
     if flags & flag::PADDED != 0 {
         let (padding, rest) = payload.split_first().ok_or_else(short)?;
         let len = rest.len().checked_sub(usize::from(*padding));

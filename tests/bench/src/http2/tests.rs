@@ -47,7 +47,7 @@ fn the_headers_of_calls_are_short_from_the_second_on_and_mean_the_same() {
         assert!(len.is_none_or(|len| block.len() == len));
         let mut fields = decoder.decode(&block).unwrap();
         let colons = fields.iter().take_while(|(name, _)| name[0] == b':');
-        assert_eq!(colons.count(), 4, "names with a colon have to come first");
+        assert_eq!(colons.count(), 4, "pseudo-headers must come first");
         fields.sort();
         let expected = [
             (":authority", "127.0.0.1:7001"),
@@ -61,7 +61,8 @@ fn the_headers_of_calls_are_short_from_the_second_on_and_mean_the_same() {
     }
 }
 
-/// The data in `out`, all of stream 1, and whether it ends the stream; other frames are left out.
+/// Drains `out` and returns the payload of its DATA frames, and whether they end the stream. All of them must belong to
+/// stream 1.
 fn sent(http2: &mut Http2) -> (Vec<u8>, bool) {
     let mut frames = http2.out.split_off(0);
     let (mut body, mut is_end) = (Vec::new(), false);
@@ -90,9 +91,9 @@ fn a_message_larger_than_the_windows_is_sent_as_they_open() {
     http2.call("/a", &message, Instant::now());
     let (mut body, mut is_end) = sent(&mut http2);
     assert_eq!((body.len(), is_end), (65_535, false));
-    assert!(!http2.can_start(), "the window is used up");
+    assert!(!http2.can_start(), "the window is exhausted");
     let initial = [&[0, 4][..], &100_000u32.to_be_bytes()].concat();
-    // The window of each stream, then of another one, of the connection, and of this stream.
+    // Enlarge the initial window of all streams, then the windows of another stream, the connection and this stream.
     for (bytes, expected) in [
         (frame(kind::SETTINGS, 0, 0, &initial), 0),
         (more(3, 50_000), 0),
@@ -116,7 +117,7 @@ fn a_message_larger_than_the_windows_is_sent_as_they_open() {
 #[test]
 fn an_answer_before_the_whole_message_ends_the_stream() {
     let cancelled = frame(kind::RST_STREAM, 0, 1, &CANCEL.to_be_bytes());
-    // What the server has reset itself is not reset once more.
+    // The client does not reset a stream that the server has already reset.
     let reset = frame(kind::RST_STREAM, 0, 1, &[0; 4]);
     for (answer, expected) in [(ending(1, "8"), &cancelled[..]), (reset, &[])] {
         let mut http2 = http2();
@@ -159,7 +160,7 @@ fn the_servers_limits_are_kept() {
     http2.out.clear();
     assert!(http2.can_start());
     assert_eq!(taken(&mut http2, &frame(kind::SETTINGS, 0, 0, &[0, 3, 0, 0, 0, 1])), []);
-    assert!(!http2.can_start(), "one stream is all that it takes");
+    assert!(!http2.can_start(), "the server allows only one concurrent stream");
     assert_eq!(http2.out[..], frame(kind::SETTINGS, flag::ACK, 0, &[]));
     taken(&mut http2, &ending(1, "0"));
     assert!(http2.can_start());
@@ -176,7 +177,7 @@ fn the_servers_limits_are_kept() {
 #[test]
 fn data_is_acknowledged_and_pings_are_answered() {
     let mut http2 = http2();
-    // From the start on the server may send an answer of any length without waiting.
+    // The initial window lets the server send a response of any length without blocking.
     assert!(http2.out.ends_with(&more(0, WINDOW_MORE)));
     start(&mut http2, "/a");
     http2.out.clear();

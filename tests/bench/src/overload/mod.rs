@@ -1,5 +1,7 @@
-//! `maree-db-bench overload`: sends many times more requests than can be served. Processes and leaders must stay, memory be bounded, accepted requests
-//! be served in time, the others be refused with OVERLOADED, and latency recover at once.
+//! `maree-db-bench overload`: sends many times more requests than the cluster can serve.
+//!
+//! No process may restart, leadership must not move, and memory must stay bounded. Accepted requests must be served
+//! promptly and all others rejected with OVERLOADED. Latency must recover as soon as the overload stops.
 
 mod open_loop;
 mod sampler;
@@ -19,54 +21,55 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
-/// Clients of the light load that measures latency before and after.
+/// Number of clients in the light load that measures latency before and after the overload.
 const LIGHT: usize = 8;
-/// Length of the windows in which the light load's p99 shows recovery.
+/// Length of the windows over which the light load's p99 is measured during recovery.
 const WINDOW: Duration = Duration::from_millis(250);
 const RECOVERY_LIMIT: Duration = Duration::from_secs(30);
 
-/// Options of the measurement.
+/// Command-line options of the benchmark.
 #[derive(Debug, clap::Args)]
 pub struct Args {
-    /// How many times the capacity is offered.
+    /// Offered load as a multiple of the measured capacity.
     #[arg(long, default_value_t = 10.0)]
     pub factor: f64,
-    /// For how many seconds.
+    /// Duration of the overload in seconds.
     #[arg(long, default_value_t = 60, value_parser = clap::value_parser!(u64).range(1..))]
     pub seconds: u64,
-    /// Seconds that the unloaded latency, and the capacity, are measured.
+    /// Duration of each baseline measurement (unloaded latency and capacity) in seconds.
     #[arg(long, default_value_t = 6, value_parser = clap::value_parser!(u64).range(1..))]
     pub base_seconds: u64,
-    /// Clients of the closed loop that the capacity is measured with.
+    /// Number of closed-loop clients used to measure capacity.
     #[arg(long, default_value_t = 256, value_parser = RangedU64ValueParser::<usize>::new().range(1..))]
     pub clients: usize,
-    /// Connections of the open loop, spread over the nodes.
+    /// Number of open-loop connections, spread over the nodes.
     #[arg(long, default_value_t = 12, value_parser = RangedU64ValueParser::<usize>::new().range(1..))]
     pub connections: usize,
-    /// Requests that the generator has outstanding at most; what is due beyond is counted as not sent.
+    /// Maximum number of outstanding requests. Requests beyond this limit are counted as not sent.
     #[arg(long, default_value_t = 2048, value_parser = RangedU64ValueParser::<usize>::new().range(1..))]
     pub outstanding: usize,
     /// `timeout_ms` of every request.
     #[arg(long, default_value_t = 2000)]
     pub timeout_ms: u64,
-    /// Bytes of a value.
+    /// Size of each value in bytes.
     #[arg(long, default_value_t = 256)]
     pub value_bytes: usize,
-    /// Keys that are written.
+    /// Number of keys to write.
     #[arg(long, default_value_t = 20_000)]
     pub keys: u64,
-    /// Lines for the configuration of each node of Maree-DB, for example `[limits]` and, below it, `requests_in_flight_max = 256`.
+    /// Extra configuration lines for each Maree-DB node, for example `[limits]` followed by the line
+    /// `requests_in_flight_max = 256`.
     #[arg(long, default_value = "")]
     pub config: String,
-    /// Directory for data and logs, made anew.
+    /// Directory for data and logs. It is emptied before the run.
     #[arg(long, default_value = "target/overload")]
     pub dir: PathBuf,
-    /// Writes all figures as JSON to this file.
+    /// Write all results to this file as JSON.
     #[arg(long)]
     pub json: Option<PathBuf>,
 }
 
-/// Figures of about one second of overload.
+/// Statistics for about one second of overload.
 #[derive(Debug, Serialize)]
 struct Second {
     us: u64,
@@ -92,17 +95,18 @@ struct Report {
     offered_per_s: f64,
     before: Sample,
     seconds: Vec<Second>,
-    /// From the end of the last second until all outstanding requests were answered.
+    /// Statistics from the end of the last second until all outstanding requests completed.
     drained: Second,
     accepted_p99_us: u64,
     recovered_us: Option<u64>,
     after: Sample,
 }
 
-/// Runs it and prints what happened.
+/// Runs the benchmark and prints the report.
 ///
 /// # Errors
-/// The cluster does not start, or something died or went wrong under the load; a missed goal of latency is no error.
+/// Returns an error if the cluster does not start, or fails or misbehaves under load. Missing a latency goal is not an
+/// error.
 pub async fn run(args: &Args) -> Result<(), String> {
     check_value_bytes(args.value_bytes, &[Api::MareeGrpc], &args.config)?;
     let run_dir = directory::lock_and_empty(&args.dir)?;
@@ -151,11 +155,11 @@ pub async fn run(args: &Args) -> Result<(), String> {
 struct Totals {
     seconds: Vec<Second>,
     drained: Second,
-    /// All requests, with those that were answered after the last second.
+    /// Counts of all requests, including those that completed after the last second.
     all: Counts,
 }
 
-/// Sends `rate` requests a second for `args.seconds`, then waits for the outstanding answers.
+/// Sends `rate` requests per second for `args.seconds`, then waits for the outstanding responses.
 async fn run_open_loop(args: &Args, servers: &Servers, sampler: &Sampler, rate: f64) -> Result<Totals, String> {
     let mut requests = OpenLoop::start(args, &servers.addrs, rate).await?;
     let mut all = Counts::default();
@@ -229,7 +233,8 @@ fn line(second: &Second) -> String {
     )
 }
 
-/// Microseconds until the light load's p99 is at most `p99_ms`; `None`: longer than [`RECOVERY_LIMIT`].
+/// Returns the time in microseconds until the light load's p99 is at most `p99_ms`, or `None` if that takes longer than
+/// [`RECOVERY_LIMIT`].
 async fn await_recovery(servers: &Servers, args: &Args, p99_ms: f64) -> Result<Option<u64>, String> {
     let began = Instant::now();
     let latencies = std::sync::Arc::new(std::sync::Mutex::new(histogram()));
@@ -242,7 +247,7 @@ async fn await_recovery(servers: &Servers, args: &Args, p99_ms: f64) -> Result<O
         clients.spawn(async move {
             loop {
                 let start = Instant::now();
-                // A refusal comes quickly: it must not count as a low latency.
+                // Rejections are fast, but must not count as low latency.
                 let done = client.put(format!("light-{number}"), value.clone()).await;
                 let took = if done.is_ok() { start.elapsed() } else { Duration::from_secs(60) };
                 let us = u64::try_from(took.as_micros()).unwrap_or(u64::MAX);
@@ -263,8 +268,9 @@ async fn await_recovery(servers: &Servers, args: &Args, p99_ms: f64) -> Result<O
 /// Prints the report.
 ///
 /// # Errors
-/// A process died, the leader changed, or requests failed without a proper OVERLOADED.
-#[allow(clippy::print_stdout, reason = "its output is its purpose")]
+/// Returns an error if a process died, the leader changed, or a request failed with anything other than OVERLOADED with
+/// `retry-after`.
+#[allow(clippy::print_stdout, reason = "the benchmark prints its results")]
 fn print(args: &Args, report: &Report, all: &Counts) -> Result<(), String> {
     let ms = |us: u64| us as f64 / 1000.0;
     let sum = |get: fn(&Second) -> u64| report.seconds.iter().map(get).sum::<u64>();
@@ -278,14 +284,14 @@ fn print(args: &Args, report: &Report, all: &Counts) -> Result<(), String> {
         ms(report.capacity_p99_us)
     );
     println!(
-        "due {:.0}/s, sent {:.0}/s, not sent since {} were outstanding {:.0}/s",
+        "offered {:.0}/s, sent {:.0}/s, not sent (limit of {} outstanding) {:.0}/s",
         report.offered_per_s,
         rate(|second| second.sent),
         args.outstanding,
         rate(|second| second.unsent)
     );
     println!(
-        "accepted {:.0}/s, p50 {:.1} ms, p99 {:.1} ms: {:.1} times the unloaded one (goal: 5)",
+        "accepted {:.0}/s, p50 {:.1} ms, p99 {:.1} ms: {:.1} times the unloaded p99 (goal: 5)",
         rate(|second| second.accepted),
         ms(all.accepted_us.value_at_quantile(0.5)),
         ms(report.accepted_p99_us),
@@ -320,12 +326,12 @@ fn print(args: &Args, report: &Report, all: &Counts) -> Result<(), String> {
         .collect();
     println!("leaders and terms: {leaders:?}");
     match report.recovered_us {
-        Some(us) => println!("p99 of the light load is back after {:.0} ms", ms(us)),
-        None => println!("p99 of the light load is not back after {RECOVERY_LIMIT:?}"),
+        Some(us) => println!("p99 of the light load recovered after {:.0} ms", ms(us)),
+        None => println!("p99 of the light load did not recover within {RECOVERY_LIMIT:?}"),
     }
     let mut faults = Vec::new();
     if !report.after.replaced.is_empty() {
-        faults.push(format!("died: {:?}", report.after.replaced));
+        faults.push(format!("processes died: {:?}", report.after.replaced));
     }
     if leaders.len() > 1 {
         faults.push("leadership moved".into());

@@ -1,6 +1,7 @@
-//! An open loop of writes: each request is due at a fixed time, whether earlier ones were answered or not.
+//! An open-loop write generator. Each request is scheduled for a fixed time, whether or not earlier requests have
+//! completed.
 //!
-//! If too many are outstanding, it is counted and never sent.
+//! If too many requests are outstanding, a due request is counted but never sent.
 
 use super::Args;
 use crate::http2::Http2;
@@ -19,12 +20,12 @@ use tokio::net::TcpStream;
 use tokio::task::JoinHandle;
 use tokio::time::MissedTickBehavior;
 
-/// Time between two writes of all due requests to a connection.
+/// Interval at which due requests are flushed to a connection.
 const FLUSH_INTERVAL: Duration = Duration::from_millis(4);
-/// Time after `timeout_ms` in which an answer still has to come.
+/// Additional time after `timeout_ms` within which a response must arrive.
 const GRACE: Duration = Duration::from_secs(3);
 
-/// Requests and answers of some time.
+/// Request and response statistics for one interval.
 #[derive(Debug)]
 pub struct Counts {
     /// Requests that were sent.
@@ -33,15 +34,15 @@ pub struct Counts {
     pub unsent: u64,
     /// Requests that succeeded.
     pub accepted: u64,
-    /// Requests that were refused with OVERLOADED.
+    /// Requests that were rejected with OVERLOADED.
     pub overloaded: u64,
-    /// Of these: those without a time to try again.
+    /// OVERLOADED responses without a `retry-after` header.
     pub without_retry_after: u64,
     /// Requests with another outcome, by code.
     pub others: BTreeMap<String, u64>,
-    /// Time from sending to the answer of the accepted ones, in microseconds.
+    /// Latency of accepted requests in microseconds, measured from when they were sent.
     pub accepted_us: Histogram<u64>,
-    /// The same time of the refused ones.
+    /// Latency of rejected requests in microseconds, measured from when they were sent.
     pub refused_us: Histogram<u64>,
 }
 
@@ -87,7 +88,7 @@ impl Counts {
         for (code, count) in &other.others {
             *self.others.entry(code.clone()).or_default() += count;
         }
-        // It cannot fail, since all histograms have the same bounds.
+        // Adding cannot fail, because all histograms have the same bounds.
         let _ = self.accepted_us.add(&other.accepted_us);
         let _ = self.refused_us.add(&other.refused_us);
     }
@@ -95,7 +96,7 @@ impl Counts {
 
 struct Shared {
     stop: AtomicBool,
-    /// Limit of outstanding requests for each connection.
+    /// Maximum number of outstanding requests per connection.
     outstanding_max: usize,
     timeout_ms: u64,
     keys: u64,
@@ -112,10 +113,10 @@ pub struct OpenLoop {
 }
 
 impl OpenLoop {
-    /// Starts to send `rate` requests a second to these nodes.
+    /// Starts sending `rate` requests per second to the given nodes.
     ///
     /// # Errors
-    /// A node cannot be reached.
+    /// Returns an error if a node is unreachable.
     pub async fn start(args: &Args, addrs: &[SocketAddr], rate: f64) -> Result<OpenLoop, String> {
         let shared = Arc::new(Shared {
             stop: AtomicBool::new(false),
@@ -136,20 +137,20 @@ impl OpenLoop {
         Ok(OpenLoop { shared, tasks })
     }
 
-    /// Counts since the last call.
+    /// Returns and resets the counts.
     pub fn take(&self) -> Counts {
         std::mem::take(&mut *self.shared.counts.lock().expect("not poisoned"))
     }
 
-    /// Requests without an answer at this moment.
+    /// Returns the number of requests that await a response.
     pub fn outstanding(&self) -> usize {
         self.shared.outstanding.load(Ordering::Relaxed)
     }
 
-    /// Stops sending, and waits for all answers.
+    /// Stops sending and waits for all responses.
     ///
     /// # Errors
-    /// A connection was lost and could not be opened again.
+    /// Returns an error if a lost connection could not be reopened.
     pub async fn stop(&mut self) -> Result<(), String> {
         self.shared.stop.store(true, Ordering::Relaxed);
         let mut result = Ok(());
@@ -176,7 +177,7 @@ impl Connection {
         Ok(Connection { http2: Http2::new(addr), shared, addr, stream })
     }
 
-    /// Sends a request in each `interval` until the loop is stopped, then waits for all answers.
+    /// Sends one request per `interval` until the loop is stopped, then waits for all responses.
     async fn run(mut self, interval: Duration) -> Result<(), String> {
         let began = Instant::now();
         let mut done = 0u64;
@@ -208,13 +209,13 @@ impl Connection {
         }
     }
 
-    /// Starts as many of `due` requests as the limits allow, and counts the others.
+    /// Starts as many of the `due` requests as the limits allow, and counts the rest as unsent.
     fn start_requests(&mut self, due: u64) -> Result<(), String> {
         let now = Instant::now();
         let mut sent = 0;
         while sent < due && self.http2.outstanding() < self.shared.outstanding_max {
             let number = self.shared.number.load(Ordering::Relaxed);
-            // Scrambled, so that consecutive requests do not write neighbouring keys.
+            // Scramble the number, so that consecutive requests do not write neighbouring keys.
             let key = number.wrapping_mul(0x9E37_79B9_7F4A_7C15) % self.shared.keys;
             let put = v1::PutRequest {
                 key: crate::system::key(key).into(),
@@ -265,7 +266,8 @@ impl Connection {
             .map_err(io::Error::other)
     }
 
-    /// An error if a request was not answered within its `timeout_ms`: the server has lost it.
+    /// Returns an error if a request has had no response within `timeout_ms` plus [`GRACE`], which means that the
+    /// server lost it.
     fn check_oldest(&self) -> io::Result<()> {
         let limit = Duration::from_millis(self.shared.timeout_ms) + GRACE;
         match self.http2.oldest() {

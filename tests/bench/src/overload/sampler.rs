@@ -7,7 +7,7 @@ use mareedb_testbed::http::json_u64;
 use serde::Serialize;
 use std::time::Duration;
 
-/// Longest wait for a node's status, which may take long under overload.
+/// Timeout for a node's status request, which can be slow under overload.
 const STATUS_TIMEOUT: Duration = Duration::from_millis(900);
 
 /// The state of all nodes at one time.
@@ -15,19 +15,19 @@ const STATUS_TIMEOUT: Duration = Duration::from_millis(900);
 pub struct Sample {
     /// Memory (PSS) of each process of each node, in KiB.
     pub pss_kib: Vec<Vec<(&'static str, u64)>>,
-    /// Leader and term of the meta group; `None`: no node answered in time.
+    /// Leader and term of the meta group, or `None` if no node responded in time.
     pub leader: Option<(String, u64)>,
-    /// Processes that have ended or were started since [`Sampler::new`].
+    /// Processes that have exited or started since [`Sampler::new`].
     pub replaced: Vec<String>,
 }
 
-/// Takes samples, and compares the processes with the first ones.
+/// Takes samples and compares the running processes with the initial ones.
 pub struct Sampler {
     first: Vec<Vec<Process>>,
 }
 
 impl Sampler {
-    /// Begins with the processes that run now.
+    /// Creates a sampler with the currently running processes as its baseline.
     pub fn new(servers: &Servers) -> Sampler {
         Sampler { first: servers.all_processes() }
     }
@@ -60,12 +60,12 @@ async fn leader(cluster: &Cluster) -> Option<(String, u64)> {
 }
 
 impl Sample {
-    /// Memory of the node that takes most.
+    /// Returns the highest total memory usage of any node.
     pub fn largest_node_kib(&self) -> u64 {
         self.pss_kib.iter().map(|node| node.iter().map(|(_, kib)| kib).sum()).max().unwrap_or(0)
     }
 
-    /// Memory of the largest process with this name.
+    /// Returns the highest memory usage of any process with the given name.
     pub fn largest_kib(&self, name: &str) -> u64 {
         let all = self.pss_kib.iter().flatten();
         all.filter(|(this, _)| *this == name).map(|(_, kib)| *kib).max().unwrap_or(0)

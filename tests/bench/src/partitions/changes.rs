@@ -1,4 +1,5 @@
-//! What clients notice while an operator splits and spreads the data, adds, drains and removes nodes, and one is killed.
+//! Measures the client impact of splitting and spreading partitions, and of adding, draining, removing and killing
+//! nodes.
 
 use super::checked_load::{CheckedLoad, Counts, SLOTS, border};
 use super::{await_partitions, cli, is_at_rest, split, to_text};
@@ -10,20 +11,20 @@ use mareedb_testbed::process::sibling_executable;
 use nix::sys::signal::Signal;
 use std::time::{Duration, Instant};
 
-/// The last one is added later.
+/// Total number of nodes. The last node joins during the run.
 const NODES: u8 = 6;
 const PARTITIONS: usize = 12;
 
-/// How long each step lasts at least.
+/// Minimum duration of a step.
 const STEP_MIN: Duration = Duration::from_secs(5);
 const NODE_LIMIT: Duration = Duration::from_secs(60);
 
 #[derive(Debug, clap::Args)]
 pub(super) struct Args {
-    /// Writes a second for each of the six nodes. Each is followed by a read.
+    /// Writes per second for each of the six nodes. Each write is followed by a read.
     #[arg(long, default_value_t = 200, value_parser = clap::value_parser!(u32).range(1..))]
     rate: u32,
-    /// Writers, each with one request at a time. With fewer, less is done in batches.
+    /// Number of writers, each with one request in flight. Fewer writers result in less batching.
     #[arg(long, default_value_t = 600, value_parser = clap::value_parser!(u32).range(1..1000))]
     writers: u32,
 }
@@ -32,7 +33,7 @@ fn replicas_on(all: &[PartitionStatus], node: &Node) -> usize {
     all.iter().filter(|it| it.voters.contains(&node.name)).count()
 }
 
-/// Waits until these nodes hold three replicas of each partition, each node about as many.
+/// Waits until every partition has three replicas, spread roughly evenly over `nodes`.
 async fn await_spread(nodes: &[&Node]) -> Result<(), String> {
     let share = 3 * PARTITIONS / nodes.len();
     let is_spread = |all: &[PartitionStatus]| {
@@ -41,7 +42,7 @@ async fn await_spread(nodes: &[&Node]) -> Result<(), String> {
             && held().sum::<usize>() == 3 * PARTITIONS
             && held().all(|count| count.abs_diff(share) <= 1)
     };
-    await_partitions(nodes[0], "spread", is_spread).await.map(drop)
+    await_partitions(nodes[0], "replicas to spread", is_spread).await.map(drop)
 }
 
 /// Prints a row for each step.
@@ -86,7 +87,7 @@ async fn spread(nodes: &mut [Node]) -> Result<(), String> {
         node.signal(Signal::SIGTERM);
         tokio::task::block_in_place(|| node.await_exit(NODE_LIMIT)).map_err(to_text)?;
         node.start().map_err(to_text)?;
-        await_partitions(node, "a restart", |all| {
+        await_partitions(node, "recovery after a restart", |all| {
             all.iter().all(|it| it.failures_tolerated > 0 && it.leader.is_some())
         })
         .await?;
@@ -104,7 +105,7 @@ pub(super) async fn run(args: &Args, dir: &RunDirectory) -> Result<(), String> {
     };
     let mut cluster = Cluster::prepare_at(&options, network.placements()).map_err(to_text)?;
     let endpoints: Vec<String> = cluster.nodes.iter().map(Node::grpc).collect();
-    let mut new = cluster.nodes.pop().ok_or("no node is left to be added")?;
+    let mut new = cluster.nodes.pop().ok_or("there is no spare node to add")?;
     let founders: Vec<_> = cluster.nodes.iter().map(|node| node.advertised).collect();
     for node in cluster.nodes.iter().chain([&new]) {
         node.set_peers(&founders).map_err(to_text)?;
@@ -117,12 +118,12 @@ pub(super) async fn run(args: &Args, dir: &RunDirectory) -> Result<(), String> {
     println!("step        took s  writes/s   reads  p50 ms  p99 ms  longest ms  failed  stale or lost  twice");
     let load = CheckedLoad::start(&endpoints, args.writers, args.rate * u32::from(NODES));
     let (mut table, nodes) = (Table { load, is_right: true }, &mut cluster.nodes);
-    table.step("nothing", async { Ok(()) }).await?;
+    table.step("baseline", async { Ok(()) }).await?;
     let borders = (1..PARTITIONS).map(|number| border(number * SLOTS / PARTITIONS));
     table
         .step("split", async {
             split(&nodes[0], borders)?;
-            await_partitions(&nodes[0], "rest", |all| all.iter().all(is_at_rest)).await.map(drop)
+            await_partitions(&nodes[0], "partitions to settle", |all| all.iter().all(is_at_rest)).await.map(drop)
         })
         .await?;
     table.step("spread", spread(nodes)).await?;
@@ -151,5 +152,5 @@ pub(super) async fn run(args: &Args, dir: &RunDirectory) -> Result<(), String> {
     table.load.stop().await;
     table.print("read all", began.elapsed(), began.elapsed());
     cluster.stop_all(NODE_LIMIT).map_err(to_text)?;
-    table.is_right.then_some(()).ok_or_else(|| "requests failed, or reads were wrong".into())
+    table.is_right.then_some(()).ok_or_else(|| "requests failed or reads returned incorrect data".into())
 }

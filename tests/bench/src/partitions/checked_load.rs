@@ -1,6 +1,7 @@
-//! Writers that check each of their writes by a read at another node.
+//! Writers that verify each write by reading it back through another node.
 //!
-//! Each has keys of its own, all over the key space. So it knows the version of each: a smaller one is stale or lost, a larger one was written twice.
+//! Each writer owns keys across the whole key space, so it knows their expected versions. A lower version indicates a
+//! stale read or a lost write, and a higher version indicates a write that was applied twice.
 
 use mareedb_client::{Client, Connection, prefix, v1};
 use mareedb_testbed::load::{histogram, micros};
@@ -10,21 +11,21 @@ use std::time::Duration;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
-/// Keys of each writer.
+/// Number of keys per writer.
 pub(super) const SLOTS: usize = 12;
-/// A writer scans the keys of all after so many writes.
+/// Number of writes after which a writer scans the keys of all writers.
 const SCAN_EVERY: usize = 2_000;
-/// For so long the client tries a request at one node after the other.
+/// Total time for which the client retries a request across nodes.
 const TIMEOUT: Duration = Duration::from_secs(20);
 
-/// What the writers have seen.
+/// Statistics collected by the writers.
 pub(super) struct Counts {
     pub(super) writes: u64,
     pub(super) reads: u64,
-    /// From when a write was due to its answer, in microseconds.
+    /// Time from a write's scheduled start to its response, in microseconds.
     pub(super) latency_us: hdrhistogram::Histogram<u64>,
     pub(super) failed: Vec<String>,
-    /// Reads of a key with too few writes: stale ones, or lost writes.
+    /// Number of reads that returned an outdated version, because the read was stale or a write was lost.
     pub(super) too_old: u64,
     pub(super) twice: u64,
 }
@@ -43,20 +44,20 @@ struct Shared {
 
 impl Shared {
     fn counts(&self) -> MutexGuard<'_, Counts> {
-        self.counts.lock().expect("nobody panics with it")
+        self.counts.lock().expect("not poisoned")
     }
 }
 
-/// The first key of a slot.
+/// Returns the first key of a slot.
 pub(super) fn border(slot: usize) -> String {
     format!("load/{slot:02}/")
 }
 
 struct Writer {
     number: usize,
-    /// It writes through the first, and reads through the second.
+    /// The client for writes, followed by the client for reads.
     clients: [Client; 2],
-    /// How often it has written each key.
+    /// Number of times this writer has written each of its keys.
     versions: [u64; SLOTS],
     shared: Arc<Shared>,
 }
@@ -88,7 +89,7 @@ impl Writer {
         Ok(())
     }
 
-    /// Ends with the first failure: after one it does not know its keys.
+    /// Writes and verifies keys. Stops at the first failure, after which the expected versions are unknown.
     async fn run(&mut self, mut due: Instant, pace: Duration) -> Result<(), mareedb_client::Error> {
         for turn in self.number * 7.. {
             tokio::time::sleep_until(due).await;
@@ -125,7 +126,7 @@ pub(super) struct CheckedLoad {
 }
 
 impl CheckedLoad {
-    /// Starts so many writers, which begin at different endpoints. `rate`: writes a second of all.
+    /// Starts `count` writers, spread over the endpoints, with a combined `rate` in writes per second.
     pub(super) fn start(endpoints: &[String], count: u32, rate: u32) -> CheckedLoad {
         let (shared, mut writers) = (Arc::<Shared>::default(), JoinSet::new());
         let client = |first: usize| {
@@ -152,12 +153,12 @@ impl CheckedLoad {
         CheckedLoad { shared, writers }
     }
 
-    /// What was seen since the last call.
+    /// Returns and resets the statistics.
     pub(super) fn take(&self) -> Counts {
         std::mem::take(&mut self.shared.counts())
     }
 
-    /// Ends the writers, each of which reads all its keys once more.
+    /// Stops the writers. Each verifies all of its keys before it finishes.
     pub(super) async fn stop(&mut self) {
         self.shared.stop.store(true, Ordering::Relaxed);
         while self.writers.join_next().await.is_some() {}

@@ -1,4 +1,4 @@
-//! What partitions cost at rest, and how soon they serve again after a kill.
+//! Measures the resource usage of idle partitions and their recovery time after nodes are killed.
 
 use super::{await_partitions, is_at_rest, split, to_text};
 use crate::footprint::idle::{IdleNode, measure};
@@ -10,31 +10,31 @@ use std::time::{Duration, Instant};
 
 /// Keys in each partition.
 const KEYS: u64 = 10;
-/// Time for flushes and the last reports before a measurement.
+/// Time allowed for flushes and final status reports before a measurement.
 const SETTLE: Duration = Duration::from_secs(15);
 
 #[derive(Debug, clap::Args)]
 pub(super) struct Args {
-    /// Partitions.
+    /// Number of partitions.
     #[arg(long, default_value_t = 300, value_parser = clap::value_parser!(u64).range(2..=1024))]
     partitions: u64,
-    /// Seconds that each measurement takes.
+    /// Duration of each measurement in seconds.
     #[arg(long, default_value_t = 20, value_parser = clap::value_parser!(u64).range(1..))]
     seconds: u64,
 }
 
 fn node(servers: &Servers, at: usize) -> &Node {
-    &servers.cluster().expect("they are Maree-DB's").nodes[at]
+    &servers.cluster().expect("the cluster runs Maree-DB").nodes[at]
 }
 
-/// Prints the mean of the nodes, and of each of their processes.
+/// Prints the mean idle resource usage per node and per process.
 async fn print_rest(servers: &Servers, what: &str, seconds: u64) -> Result<(), String> {
     tokio::time::sleep(SETTLE).await;
     let nodes = measure(servers, Duration::from_secs(seconds)).await?;
     let mean = |of: &dyn Fn(&IdleNode) -> f64| nodes.iter().map(of).sum::<f64>() / nodes.len() as f64;
     let figures = |cpu: f64, kib: f64| format!("{cpu:.1} % of a core, {:.0} MiB", kib / 1024.0);
     let all = figures(mean(&IdleNode::cpu_percent), mean(&|node| node.memory().pss_kib as f64));
-    println!("{what}, a node: {all}");
+    println!("{what}, per node: {all}");
     for (at, process) in nodes[0].processes.iter().enumerate() {
         let cpu = mean(&|node| node.processes[at].cpu_percent());
         let kib = mean(&|node| node.processes[at].memory.pss_kib as f64);
@@ -49,7 +49,7 @@ async fn print_outage(servers: &Servers, what: &str, partitions: u64, since: Ins
     let client = &Client::from(Connection::new(endpoints, super::REST_LIMIT));
     let put = async |number| client.put(key(number * KEYS), "again").await;
     futures::future::try_join_all((0..partitions).map(put)).await.map_err(to_text)?;
-    println!("{what}: all take writes after {:.1} s", since.elapsed().as_secs_f64());
+    println!("{what}: all partitions accept writes after {:.1} s", since.elapsed().as_secs_f64());
     Ok(())
 }
 
@@ -62,21 +62,21 @@ pub(super) async fn run(args: &Args, dir: &RunDirectory) -> Result<(), String> {
     split(node(&servers, 0), (1..count).map(|number| key(number * KEYS)))?;
     println!("a split takes {} ms", began.elapsed().as_millis() / u128::from(count - 1));
     let come_to_rest =
-        async |servers: &Servers| await_partitions(node(servers, 0), "rest", |all| all.iter().all(is_at_rest)).await;
+        async |servers: &Servers| await_partitions(node(servers, 0), "partitions to settle", |all| all.iter().all(is_at_rest)).await;
     come_to_rest(&servers).await?;
     print_rest(&servers, &format!("{count} partitions"), args.seconds).await?;
 
     let killed = Instant::now();
     servers.stop_node(2, Stop::Kill).await?;
-    print_outage(&servers, "one node is killed", count, killed).await?;
+    print_outage(&servers, "one node killed", count, killed).await?;
     for at in 0..2 {
         servers.stop_node(at, Stop::Kill).await?;
     }
     let started = Instant::now();
     (0..3).try_for_each(|at| servers.start_node(at))?;
-    print_outage(&servers, "all are killed and started", count, started).await?;
+    print_outage(&servers, "all nodes killed and restarted", count, started).await?;
     come_to_rest(&servers).await?;
     println!("  and have their preferred leaders after {:.1} s", started.elapsed().as_secs_f64());
-    print_rest(&servers, "after that", args.seconds).await?;
+    print_rest(&servers, "after the restart", args.seconds).await?;
     servers.stop().await
 }

@@ -1,4 +1,5 @@
-//! Writes a second with one partition and with several. Each node has a share of the CPU, as if it had a machine of its own.
+//! Compares write throughput with one partition and with several. Each node gets a fixed CPU quota, to simulate
+//! separate machines.
 
 use super::{await_partitions, is_at_rest, split};
 use crate::system::{Api, GrpcClient, Operation, Plan, Servers, Workload, connect, key, measure_with};
@@ -10,21 +11,21 @@ const KEYS: u64 = 20_000;
 
 #[derive(Debug, clap::Args)]
 pub(super) struct Args {
-    /// Nodes. Each is to lead one partition.
+    /// Number of nodes. Each node will lead one partition.
     #[arg(long, default_value_t = 6, value_parser = clap::value_parser!(u8).range(3..=16))]
     nodes: u8,
-    /// Processors that each node may use.
+    /// CPU quota per node, in cores.
     #[arg(long, default_value_t = 0.2)]
     cores_per_node: f64,
-    /// Clients, each with one request at a time, spread over the nodes.
+    /// Number of clients, spread over the nodes. Each client has one request in flight.
     #[arg(long, default_value_t = 512)]
     clients: usize,
-    /// Seconds that each load is measured.
+    /// Duration of each measurement in seconds.
     #[arg(long, default_value_t = 15, value_parser = clap::value_parser!(u64).range(1..))]
     seconds: u64,
 }
 
-/// Prints the writes a second, and how much of its share each node uses.
+/// Prints the write throughput and how much of its CPU quota each node uses.
 async fn print_writes(servers: &Servers, args: &Args, what: &str) -> Result<(), String> {
     let workload = Workload {
         operation: Operation::Put,
@@ -49,7 +50,7 @@ async fn print_writes(servers: &Servers, args: &Args, what: &str) -> Result<(), 
     };
     let used: Vec<String> = cpu().into_iter().zip(before).map(percent).collect();
     println!(
-        "{what}: {:.0} writes/s, p99 {:.0} ms, {} failed; the nodes use {} % of their shares",
+        "{what}: {:.0} writes/s, p99 {:.0} ms, {} failed; the nodes use {} % of their CPU quotas",
         figures.ops_per_s,
         figures.p99_ms,
         figures.errors,
@@ -65,11 +66,11 @@ pub(super) async fn run(args: &Args, dir: &RunDirectory) -> Result<(), String> {
         ..Plan::new(Api::MareeGrpc, "")
     };
     let mut servers = Servers::start(&plan, dir).await?;
-    for node in &servers.cluster().expect("they are Maree-DB's").nodes {
+    for node in &servers.cluster().expect("the cluster runs Maree-DB").nodes {
         node.add_setting("cluster", "placement = \"spread\"").map_err(super::to_text)?;
     }
     servers.restart().await?;
-    let first = &servers.cluster().expect("they are Maree-DB's").nodes[0];
+    let first = &servers.cluster().expect("the cluster runs Maree-DB").nodes[0];
     let has_three =
         |it: &mareedb_api::v1::PartitionStatus| is_at_rest(it) && it.voters.len() == 3 && it.learners.is_empty();
     await_partitions(first, "three replicas", |all| all.iter().all(has_three)).await?;

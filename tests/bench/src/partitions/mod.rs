@@ -1,6 +1,7 @@
-//! `maree-db-bench partitions`: what partitions cost at rest, what more leaders bring, and what clients notice while they change.
+//! `maree-db-bench partitions`: measures the idle cost of partitions, scaling with more leaders, and the client impact
+//! of partition changes.
 
-#![allow(clippy::print_stdout, reason = "its output is its purpose")]
+#![allow(clippy::print_stdout, reason = "the benchmark prints its results")]
 
 mod changes;
 mod checked_load;
@@ -15,34 +16,37 @@ use std::path::PathBuf;
 
 use std::time::{Duration, Instant};
 
-/// Time for partitions to come to rest.
+/// Maximum time to wait for partitions to settle.
 const REST_LIMIT: Duration = Duration::from_secs(180);
 const LOOK_PAUSE: Duration = Duration::from_millis(200);
 
-/// Options of the measurements.
+/// Command-line options of the benchmark.
 #[derive(Debug, clap::Args)]
 pub struct Args {
     #[command(subcommand)]
     measurement: Measurement,
-    /// Directory for data and logs, made anew.
+    /// Directory for data and logs. It is emptied before the run.
     #[arg(long, default_value = "target/partitions")]
     pub dir: PathBuf,
 }
 
 #[derive(Debug, clap::Subcommand)]
 enum Measurement {
-    /// CPU and memory of three nodes at rest, with one partition and with many; and how soon those serve after a kill.
+    /// Measure the CPU and memory of three idle nodes with one and with many partitions, and the recovery time after a
+    /// kill.
     Idle(idle::Args),
-    /// Writes a second with one leader and with one on each node, while each node has a share of the CPU. Needs root.
+    /// Compare write throughput with one leader and with a leader on every node, under per-node CPU quotas. Requires
+    /// root.
     Leaders(leaders::Args),
-    /// Six nodes in network namespaces under a checked load: split, spread, add, drain, remove, kill. Needs root.
+    /// Split and spread partitions, then add, drain, remove and kill nodes under a verified load. Runs six nodes in
+    /// network namespaces and requires root.
     Changes(changes::Args),
 }
 
-/// Runs a measurement and prints the figures.
+/// Runs the selected benchmark and prints the results.
 ///
 /// # Errors
-/// A step fails or is not done in time, or a client saw something wrong.
+/// Returns an error if a step fails or times out, or if a client observes an incorrect result.
 pub async fn run(args: &Args) -> Result<(), String> {
     let dir = lock_and_empty(&args.dir)?;
     match &args.measurement {
@@ -56,7 +60,7 @@ fn to_text(error: impl ToString) -> String {
     error.to_string()
 }
 
-/// Runs the command line client on a node's machine, as an operator would.
+/// Runs the CLI on a node's host, as an operator would.
 fn cli(node: &Node, arguments: &[&str]) -> Result<(), String> {
     let mut command = node.command(&sibling_executable("maree-db-cli").map_err(to_text)?);
     command.args(["--endpoint", &node.grpc()]).args(arguments);
@@ -71,12 +75,13 @@ fn split(node: &Node, borders: impl Iterator<Item = String>) -> Result<(), Strin
     cli(node, &arguments.collect::<Vec<_>>())
 }
 
-/// Whether nothing is under way in a partition, and its preferred leader leads.
+/// Returns whether a partition has no change in progress and is led by its preferred leader.
 fn is_at_rest(partition: &PartitionStatus) -> bool {
     ["serving", "asleep"].contains(&&*partition.state) && partition.leader == partition.preferred_leader
 }
 
-/// Waits until a node shows the partitions so. Polled, as an operator would: a node sends no event to wait for.
+/// Waits until the partition list on `node` satisfies `accept`. Polls as an operator would, because nodes send no
+/// notification.
 async fn await_partitions(
     node: &Node,
     what: &str,
@@ -91,7 +96,7 @@ async fn await_partitions(
         }
         if Instant::now() > end {
             let busy = all.iter().find(|it| !is_at_rest(it));
-            return Err(format!("{what}: not within {REST_LIMIT:?}; {busy:?}"));
+            return Err(format!("timed out waiting for {what} after {REST_LIMIT:?}; first unsettled partition: {busy:?}"));
         }
         tokio::time::sleep(LOOK_PAUSE).await;
     }

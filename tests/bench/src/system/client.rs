@@ -42,15 +42,15 @@ impl fmt::Display for Api {
     }
 }
 
-/// The library that calls gRPC.
+/// A gRPC client implementation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, clap::ValueEnum)]
 #[serde(rename_all = "kebab-case")]
 pub enum GrpcClient {
-    /// The benchmark's own, which takes little of the processor that clients and servers share.
+    /// The benchmark's own client, which uses little of the CPU that clients and servers share.
     Minimal,
-    /// tonic, as programs use it.
+    /// tonic, as used by typical applications.
     Tonic,
-    /// The crate `mareedb-client`, whose writes have idempotency keys; for etcd, tonic.
+    /// The `mareedb-client` crate, which adds idempotency keys to writes. Falls back to tonic for etcd.
     Rust,
 }
 impl fmt::Display for GrpcClient {
@@ -65,8 +65,8 @@ impl fmt::Display for GrpcClient {
 
 /// A client of one node.
 pub struct Client {
-    /// Reads over gRPC may lack writes that were acknowledged later than so many ms before; 0: none. etcd knows no such limit: above 0 its reads show
-    /// data of any age.
+    /// Maximum staleness of gRPC reads in milliseconds, or 0 for linearizable reads. etcd has no staleness bound, so
+    /// any value above 0 lets it return data of any age.
     pub max_staleness_ms: u64,
     api: Api,
     connection: Connection,
@@ -87,7 +87,7 @@ impl Client {
         Client::connect_by(GrpcClient::Tonic, api, addr).await
     }
 
-    /// Connects to a node.
+    /// Connects to a node with the given gRPC client implementation.
     pub async fn connect_by(grpc: GrpcClient, api: Api, addr: SocketAddr) -> Result<Client, String> {
         let connection = match grpc {
             _ if api == Api::MareeRest => Connection::Rest(Box::new(http::Client::new(addr))),
@@ -167,7 +167,7 @@ impl Client {
         }
     }
 
-    /// Reads `limit` keys from `from` on, as [`Client::get`] does.
+    /// Reads up to `limit` keys starting at `from`, with the same consistency as [`Client::get`].
     pub async fn scan(&mut self, from: String, limit: u32) -> Result<(), String> {
         let max_staleness_ms = self.max_staleness_ms;
         match self.api {
@@ -197,7 +197,7 @@ impl Client {
         }
     }
 
-    /// Compares whether a key exists, and writes it in both cases.
+    /// Runs a transaction that checks whether a key exists and writes it in both branches.
     pub async fn txn(&mut self, key: String, value: Bytes) -> Result<(), String> {
         let key = Bytes::from(key);
         let pair = || (key.clone(), value.clone());
@@ -247,19 +247,19 @@ impl Client {
         }
     }
 
-    /// Calls a method, and waits for the end of its answer, which may have several messages.
+    /// Calls a gRPC method and waits for the complete response, which may consist of several messages.
     async fn call<Q, A>(&mut self, path: &'static str, request: Q) -> Result<(), String>
     where
         Q: prost::Message + 'static,
         A: prost::Message + Default + 'static,
     {
         match &mut self.connection {
-            Connection::Rest(_) => Err("transactions are measured over gRPC".into()),
-            Connection::Rust(_) => unreachable!("it has a method for each request"),
+            Connection::Rest(_) => Err("transactions can be benchmarked only over gRPC".into()),
+            Connection::Rust(_) => unreachable!("the Rust client has a dedicated method for each request"),
             Connection::Minimal(client) => {
                 let call = client.call(path, &request);
                 let done = tokio::time::timeout(REQUEST_TIMEOUT, call).await;
-                done.unwrap_or_else(|_| Err(format!("no answer in {REQUEST_TIMEOUT:?}")))
+                done.unwrap_or_else(|_| Err(format!("no response within {REQUEST_TIMEOUT:?}")))
             }
             Connection::Tonic(client) => {
                 client.ready().await.map_err(|error| error.to_string())?;
@@ -284,7 +284,7 @@ fn etcd_put((key, value): (Bytes, Bytes)) -> etcd::RequestOp {
     etcd::RequestOp { request: Some(etcd::request_op::Request::RequestPut(put)) }
 }
 
-/// A connection with [`Http2`], with one call at a time.
+/// A connection that uses [`Http2`] and makes one call at a time.
 struct Minimal {
     addr: SocketAddr,
     stream: Box<dyn Io>,
@@ -301,7 +301,7 @@ impl Minimal {
 
     async fn call(&mut self, path: &'static str, message: &impl Message) -> Result<(), String> {
         if self.http2.is_exhausted() || self.http2.outstanding() > 0 {
-            // The last call has failed, or the server closes the connection.
+            // The previous call failed, or the server is closing the connection.
             *self = Minimal::connect(self.addr).await?;
         }
         while !self.http2.can_start() {
@@ -319,7 +319,7 @@ impl Minimal {
         }
     }
 
-    /// Sends what is to be sent, and processes what comes; the outcome if it ends the call.
+    /// Flushes pending output and processes one read. Returns the outcome if the call has completed.
     async fn receive(&mut self) -> Result<Option<Outcome>, String> {
         let with_addr = |error: io::Error| format!("{}: {error}", self.addr);
         let sent = self.stream.write_all_buf(&mut self.http2.out).await;
@@ -344,7 +344,7 @@ fn to_text(status: tonic::Status) -> String {
     format!("{:?}: {}", status.code(), status.message())
 }
 
-/// The response if its status is 200, otherwise an error with its body.
+/// Returns the response if its status is 200, and otherwise an error that contains its body.
 fn check_status(response: Result<http::Response, http::RequestError>) -> Result<http::Response, String> {
     let response = response.map_err(|error| error.to_string())?;
     if response.status == 200 {
@@ -360,7 +360,7 @@ struct Page {
     next_page_token: Option<String>,
 }
 
-/// Reads pages until `limit` items have come, or there are no more.
+/// Reads pages until it has received `limit` items or reached the last page.
 async fn scan_pages(client: &mut http::Client, from: &str, limit: u32) -> Result<(), String> {
     let mut left = u64::from(limit);
     let mut token = String::new();
@@ -383,7 +383,8 @@ mod tests {
     use std::sync::{Arc, Mutex};
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
-    /// A server that answers with these bodies in turn, and the request lines that it gets.
+    /// Starts a server that responds with `bodies` in order. Returns its address and the request lines that it
+    /// receives.
     async fn serve_bodies(bodies: &'static [&'static str]) -> (SocketAddr, Arc<Mutex<Vec<String>>>) {
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
         let addr = listener.local_addr().unwrap();

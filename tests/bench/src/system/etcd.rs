@@ -16,9 +16,9 @@ const PEER_PORT: u16 = 2380;
 
 /// An etcd node, which is killed when this is dropped.
 pub(super) struct Etcd {
-    /// The command line that starts it.
+    /// The command line that starts the node.
     command: Vec<OsString>,
-    /// Data directory; the log is beside it.
+    /// Data directory. The log file is next to it.
     pub(super) dir: PathBuf,
     pub(super) child: Child,
 }
@@ -40,11 +40,11 @@ impl Etcd {
         spawn_child(command)
     }
 
-    /// An error if it has ended.
+    /// Returns an error if the process has exited.
     pub(super) fn check_running(&mut self) -> Result<(), String> {
         match self.child.try_wait().map_err(|error| error.to_string())? {
             None => Ok(()),
-            Some(status) => Err(format!("etcd has ended with {status}: see {}", log_path(&self.dir).display())),
+            Some(status) => Err(format!("etcd exited with {status}; see {}", log_path(&self.dir).display())),
         }
     }
 }
@@ -55,7 +55,7 @@ impl Drop for Etcd {
     }
 }
 
-/// An error if etcd is not installed.
+/// Returns an error if etcd is not installed.
 pub(super) fn check_installed() -> Result<(), String> {
     let mut command = Command::new("etcd");
     command.arg("--version").stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
@@ -63,10 +63,10 @@ pub(super) fn check_installed() -> Result<(), String> {
 }
 
 fn not_started(error: &io::Error) -> String {
-    format!("etcd does not start: {error}; on Debian: apt-get install etcd-server")
+    format!("cannot start etcd: {error}; on Debian: apt-get install etcd-server")
 }
 
-/// Starts a cluster; returns its nodes and their addresses for clients.
+/// Starts a cluster and returns its nodes and their client addresses.
 pub(super) fn start(
     placements: &[Placement],
     dir: &Path,
@@ -114,16 +114,17 @@ pub(super) fn start(
     Ok((nodes, addrs))
 }
 
-/// File for the output of the node with this data directory.
+/// Returns the log file path of the node with the given data directory.
 fn log_path(data: &Path) -> PathBuf {
     data.with_extension("log")
 }
 
-/// An error if another process listens on a port, perhaps on all addresses: it would be measured instead of the node.
+/// Returns an error if another process listens on one of the ports, including on the wildcard address. The benchmark
+/// would otherwise measure that process instead of the node.
 fn check_free(host: Ipv4Addr, ports: &[u16]) -> Result<(), String> {
     for port in ports {
         TcpListener::bind((host, *port)).map_err(|error| {
-            format!("{host}:{port}: {error}: end what listens on port {port}, another etcd perhaps")
+            format!("{host}:{port}: {error}; stop the process that listens on port {port}, which may be another etcd")
         })?;
     }
     Ok(())

@@ -1,7 +1,7 @@
-//! `maree-db-bench system`: the same workloads on Maree-DB and etcd in turn, on the same machine and disk.
+//! `maree-db-bench system`: runs the same workloads against Maree-DB and etcd in turn, on the same machine and disk.
 //!
-//! Each repetition runs all workloads on a new cluster of each system; the systems take turns in being first. Medians over the
-//! repetitions are compared. Servers and clients share the machine.
+//! Each repetition runs all workloads on a new cluster of each system, and the order of the systems rotates. The report
+//! compares medians across repetitions. Servers and clients share the machine.
 
 mod client;
 mod etcd;
@@ -22,80 +22,84 @@ use serde::Serialize;
 use std::path::PathBuf;
 use std::time::Duration;
 
-/// The largest value of a request that Maree-DB takes by default, and about what etcd takes.
+/// Maree-DB's default value size limit, which is roughly the same as etcd's.
 const VALUE_BYTES_MAX: usize = 1536 << 10;
-/// What a request has beside its value, at most.
+/// Upper bound on the size of a request, excluding its value.
 const REQUEST_EXTRA_BYTES: usize = 512;
 
-/// Longest wait for merges before data is kept out of the page cache.
+/// Maximum time to wait for compactions before page cache eviction starts.
 const SETTLE_LIMIT: Duration = Duration::from_secs(60);
 
-/// Options of the measurement.
+/// Command-line options of the benchmark.
 #[derive(Debug, clap::Args)]
 pub struct Args {
-    /// Systems and their APIs.
+    /// Systems and APIs to benchmark.
     #[arg(long, value_delimiter = ',', default_values = ["maree-grpc", "etcd"])]
     pub systems: Vec<Api>,
-    /// Loads.
+    /// Workloads to run.
     #[arg(long, value_delimiter = ',', default_values = ["put", "get", "scan", "txn", "mixed"])]
     pub loads: Vec<Operation>,
-    /// Numbers of clients, each with one request at a time.
+    /// Client counts to test. Each client has one request in flight.
     #[arg(long, value_delimiter = ',', default_values_t = [1, 64, 256], value_parser = RangedU64ValueParser::<usize>::new().range(1..))]
     pub clients: Vec<usize>,
-    /// Libraries that the clients call gRPC with; the minimal one takes less of the processor that it shares with the nodes.
+    /// gRPC client implementations to use. The minimal client uses less of the CPU that it shares with the nodes.
     #[arg(long, value_delimiter = ',', default_values_t = [GrpcClient::Minimal, GrpcClient::Tonic])]
     pub grpc_clients: Vec<GrpcClient>,
-    /// Nodes that the clients are connected to.
+    /// Nodes that the clients connect to.
     #[arg(long, value_enum, default_value_t = To::All)]
     pub to: To,
-    /// Reads may be so old, in ms; by default they are linearizable. Those of etcd may then have any age.
+    /// Allow reads that are stale by up to this many milliseconds (unbounded for etcd). By default, reads are
+    /// linearizable.
     #[arg(long, value_parser = clap::value_parser!(u64).range(1..))]
     pub max_staleness_ms: Option<u64>,
-    /// Requests a second in all, at fixed moments whatever comes back (open loop); 0: as fast as answers come.
+    /// Total requests per second, on a fixed schedule (open loop). Use 0 to send each request as soon as the previous
+    /// one completes.
     #[arg(long, default_value_t = 0)]
     pub rate: u32,
-    /// Seconds that a load is measured, after a fifth of that to warm up.
+    /// Measurement time per workload in seconds, after a warm-up of one fifth of that time.
     #[arg(long, default_value_t = 8, value_parser = clap::value_parser!(u64).range(1..))]
     pub seconds: u64,
-    /// Bytes of a value.
+    /// Size of each value in bytes.
     #[arg(long, default_value_t = 256)]
     pub value_bytes: usize,
-    /// Keys that are read and written.
+    /// Number of keys to read and write.
     #[arg(long, default_value_t = 20_000, value_parser = clap::value_parser!(u64).range(1..))]
     pub keys: u64,
-    /// Repetitions of everything.
+    /// Number of times to run the whole benchmark.
     #[arg(long, default_value_t = 3, value_parser = RangedU64ValueParser::<usize>::new().range(1..))]
     pub repeat: usize,
-    /// Lines for the configuration of each node of Maree-DB, for example `[storage]` and, below it, `io = "threads"`.
+    /// Extra configuration lines for each Maree-DB node, for example `[storage]` followed by the line `io = "threads"`.
     #[arg(long, default_value = "")]
     pub config: String,
-    /// Nodes of each cluster.
+    /// Number of nodes per cluster.
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u8).range(1..=16))]
     pub nodes: u8,
-    /// Maree-DB runs in BFT mode, which takes `--nodes 7` or more.
+    /// Run Maree-DB in BFT mode. Requires `--nodes 7` or more.
     #[arg(long)]
     pub bft: bool,
-    /// Round-trip time between the nodes in ms. Above 0 each node runs in a network namespace, which takes root.
+    /// Round-trip time between nodes in milliseconds. Values above 0 run each node in a network namespace, which
+    /// requires root.
     #[arg(long, default_value_t = 0.0)]
     pub rtt_ms: f64,
-    /// Processors that each node may use, for example 0.33, so that nodes do not take them from each other. Takes root, and control groups.
+    /// CPU quota per node in cores, for example 0.33, so that nodes do not compete for CPU. Requires root and cgroups.
     #[arg(long, value_parser = cores)]
     pub cores_per_node: Option<f64>,
-    /// Memory that each node may use, in MiB, with what the kernel keeps of its files. Takes root, and control groups.
+    /// Memory limit per node in MiB, including its page cache. Requires root and cgroups.
     #[arg(long, value_parser = clap::value_parser!(u64).range(16..))]
     pub memory_per_node: Option<u64>,
-    /// How long older versions of keys are kept, in ms, on both systems. Each load is measured once versions are collected as fast as they are
-    /// superseded, so `--seconds` has to be four times as much. By default none is collected during the measurement.
+    /// Retention period for old key versions in both systems, in milliseconds. Each workload is measured once garbage
+    /// collection has reached a steady state, so `--seconds` must be at least four times this period. By default, no
+    /// versions are collected during the measurement.
     #[arg(long, value_parser = clap::value_parser!(u64).range(1000..))]
     pub history_ms: Option<u64>,
-    /// Keeps the data out of the page cache, as if it were far larger than memory: what a node's own cache has not is read from the disk. With etcd
-    /// this takes root. Use more `--keys` than fit into `storage.cache_bytes`.
+    /// Keep the data out of the page cache, to simulate a data set much larger than memory. Reads that miss a node's
+    /// own cache go to disk. Requires root for etcd. Use more `--keys` than fit into `storage.cache_bytes`.
     #[arg(long)]
     pub uncached: bool,
-    /// Directory for data and logs, made anew.
+    /// Directory for data and logs. It is emptied before the run.
     #[arg(long, default_value = "target/system")]
     pub dir: PathBuf,
-    /// Writes all figures as JSON to this file.
+    /// Write all results to this file as JSON.
     #[arg(long)]
     pub json: Option<PathBuf>,
 }
@@ -103,21 +107,21 @@ pub struct Args {
 /// Nodes that clients are connected to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
 pub enum To {
-    /// The one that leads the keys, so that no request is passed on.
+    /// Only the leader for the keys, so that no request is forwarded.
     Leader,
-    /// All, each with as many clients.
+    /// All nodes, with the clients spread evenly.
     All,
 }
 
-/// Parses a number of processors. The kernel gives no group less than a tenth.
+/// Parses a CPU quota in cores. The kernel does not allow a cgroup less than a tenth of a core at the period in use.
 fn cores(text: &str) -> Result<f64, String> {
     let cores = text.parse().ok();
     let cores = cores.filter(|cores| (0.1..=1024.0).contains(cores));
-    cores.ok_or_else(|| "a number from 0.1 to 1024 is needed".into())
+    cores.ok_or_else(|| "expected a number from 0.1 to 1024".into())
 }
 
 impl Args {
-    /// What is measured on each system, in this order.
+    /// Returns the workloads in the order in which they run on each system.
     fn workloads(&self) -> impl Iterator<Item = (Operation, usize, GrpcClient)> {
         self.loads.iter().flat_map(move |load| {
             self.clients
@@ -138,37 +142,38 @@ struct Row {
     figures: Figures,
 }
 
-/// Checks that these systems take values of this size, before anything is measured. `config` has the lines of `--config`.
+/// Checks up front that all `systems` accept values of the given size. `config` is the value of `--config`.
 ///
 /// # Errors
-/// One does not.
+/// Returns an error if the size exceeds a system's limit.
 pub fn check_value_bytes(value_bytes: usize, systems: &[Api], config: &str) -> Result<(), String> {
     if systems.contains(&Api::Etcd) && value_bytes > VALUE_BYTES_MAX - REQUEST_EXTRA_BYTES {
         return Err(format!(
-            "--value-bytes {value_bytes}: etcd takes requests of {VALUE_BYTES_MAX} bytes, with the key; leave it out of --systems, or measure smaller values"
+            "--value-bytes {value_bytes} is too large: etcd limits requests to {VALUE_BYTES_MAX} bytes, including the key; remove etcd from --systems or use smaller values"
         ));
     }
     let has_maree = systems.iter().any(|system| *system != Api::Etcd);
     if has_maree && value_bytes > VALUE_BYTES_MAX && !config.contains("value_bytes_max") {
         return Err(format!(
-            "--value-bytes {value_bytes}: Maree-DB takes values of {VALUE_BYTES_MAX} bytes unless --config has another limits.value_bytes_max"
+            "--value-bytes {value_bytes} is too large: Maree-DB limits values to {VALUE_BYTES_MAX} bytes by default; raise limits.value_bytes_max with --config or use smaller values"
         ));
     }
     Ok(())
 }
 
-/// Runs everything and prints a table of medians.
+/// Runs all workloads and prints a table of medians.
 ///
 /// # Errors
-/// A cluster does not start, a process dies, or a request fails: then the table says of which load. What was measured before is printed all the same.
+/// Returns an error if a cluster does not start, a process dies, or a request fails. Partial results are still printed,
+/// and show which workloads had failed requests.
 pub async fn run(args: &Args) -> Result<(), String> {
     check_installed(&args.systems)?;
     check_value_bytes(args.value_bytes, &args.systems, &args.config)?;
     if args.history_ms > Some(args.seconds * 250) {
-        return Err("--seconds has to be at least four times --history-ms".into());
+        return Err("--seconds must be at least four times the duration of --history-ms".into());
     }
     if args.max_staleness_ms.is_some() && args.systems.contains(&Api::MareeRest) {
-        return Err("--max-staleness-ms is for gRPC: leave maree-rest out of --systems".into());
+        return Err("--max-staleness-ms is supported only over gRPC; remove maree-rest from --systems".into());
     }
     let run_dir = directory::lock_and_empty(&args.dir)?;
     let mut rows = Vec::new();
@@ -201,6 +206,7 @@ async fn repetitions(args: &Args, run_dir: &RunDirectory, rows: &mut Vec<Row>) -
             };
             let servers = Servers::start(&plan, run_dir).await?;
             workload::fill(&servers, args.keys, args.value_bytes).await?;
+            // `scripts/allocations`, `scripts/count` and `scripts/profile` wait for this text.
             eprintln!("  {} keys are there", args.keys);
             run_workloads(args, &servers, rows).await?;
             eprintln!("  {}", servers.footprint());
@@ -210,7 +216,7 @@ async fn repetitions(args: &Args, run_dir: &RunDirectory, rows: &mut Vec<Row>) -
     Ok(())
 }
 
-/// The systems, each repetition beginning with another one: disk and processor are slower later.
+/// Returns the order of the systems for a repetition. The order rotates because the disk and CPU slow down over time.
 fn rotated(systems: &[Api], repetition: usize) -> Vec<Api> {
     let mut systems = systems.to_vec();
     let first = repetition % systems.len().max(1);
@@ -221,11 +227,11 @@ fn rotated(systems: &[Api], repetition: usize) -> Vec<Api> {
 async fn run_workloads(args: &Args, servers: &Servers, rows: &mut Vec<Row>) -> Result<(), String> {
     let mut uncached = None;
     if args.uncached {
-        // Merges of what was just written would read it from the disk meanwhile.
+        // Compactions of the new data would otherwise read from disk during the measurement.
         if bulk::await_settled(servers, SETTLE_LIMIT).await.is_none() {
-            eprintln!("  still merging after {SETTLE_LIMIT:?}: that is in the figures");
+            eprintln!("  still compacting after {SETTLE_LIMIT:?}; the results include this work");
         }
-        // What is not on disk yet cannot be forgotten.
+        // Dirty pages cannot be evicted.
         nix::unistd::sync();
         uncached = Some(Uncached::start(servers)?);
     }
@@ -240,12 +246,12 @@ async fn run_workloads(args: &Args, servers: &Servers, rows: &mut Vec<Row>) -> R
             keys: args.keys,
             key,
         };
-        // Anew each time: leadership may have moved.
+        // Look up the leader for each workload, because leadership may have moved.
         let addrs = match args.to {
             To::Leader => vec![servers.leader_of_keys().await?],
             To::All => servers.addrs.clone(),
         };
-        // Versions are kept for an eighth longer than they have to be.
+        // Versions are retained for one eighth longer than the configured period.
         let history = Duration::from_millis(args.history_ms.unwrap_or(0)).mul_f64(1.5);
         let warm_up = history.max(workload.time / 5);
         let mut connected = connect_to(&addrs, servers, &workload).await?;
@@ -260,11 +266,11 @@ async fn run_workloads(args: &Args, servers: &Servers, rows: &mut Vec<Row>) -> R
     Ok(())
 }
 
-#[allow(clippy::print_stdout, reason = "its output is its purpose")]
+#[allow(clippy::print_stdout, reason = "the benchmark prints its results")]
 fn print_table(args: &Args, rows: &[Row]) {
     println!(
         "{:<6} {:>7} {:<7}  {:<11} {:>9} {:>8} {:>8} {:>8} {:>9} {:>7}  {:>6}",
-        "load", "clients", "by", "system", "ops/s", "spread", "p50 ms", "p99 ms", "CPU us/op", "errors", "ratio"
+        "load", "clients", "library", "system", "ops/s", "spread", "p50 ms", "p99 ms", "CPU us/op", "errors", "ratio"
     );
     for (load, clients, grpc) in args.workloads() {
         let mut base = None;
@@ -274,7 +280,7 @@ fn print_table(args: &Args, rows: &[Row]) {
                 .filter(|row| (row.system, row.load, row.clients, row.grpc) == (*system, load, clients, grpc))
                 .map(|row| &row.figures)
                 .collect();
-            // Something failed before its turn.
+            // The run failed before it reached this workload.
             if some.is_empty() {
                 continue;
             }
@@ -296,7 +302,7 @@ fn print_table(args: &Args, rows: &[Row]) {
     }
 }
 
-/// The median; 0 of nothing.
+/// Returns the median, or 0 if there are no values.
 pub fn median(values: impl Iterator<Item = f64>) -> f64 {
     let mut values: Vec<f64> = values.collect();
     values.sort_by(f64::total_cmp);

@@ -1,4 +1,4 @@
-//! Real nodes of a system, with their processes, memory and CPU time.
+//! Runs Maree-DB or etcd nodes, and tracks their processes, memory and CPU time.
 
 use super::client::{Api, Client};
 use super::etcd::{self, Etcd};
@@ -18,41 +18,41 @@ use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-/// Time in which a new cluster has to serve.
+/// Maximum time for a new cluster to start serving.
 const START_LIMIT: Duration = Duration::from_secs(60);
 
-/// Time between two looks whether all nodes still run.
+/// Interval between checks that all nodes are still running.
 const LOOK_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Name and pid of a process; names are unique within a node.
 pub type Process = (&'static str, u32);
 
-/// What is started, and how.
+/// Parameters of a cluster to start.
 pub struct Plan<'a> {
     /// The system, and the API that clients use.
     pub api: Api,
-    /// Lines added to the configuration of each node of Maree-DB.
+    /// Extra configuration lines for each Maree-DB node.
     pub config: &'a str,
-    /// Maree-DB's executable; `None`: the one beside this one.
+    /// The Maree-DB server executable. Defaults to the one next to the current executable.
     pub server: Option<&'a Path>,
-    /// Name of the subdirectory for data and logs; `None`: that of the API.
+    /// Name of the subdirectory for data and logs. Defaults to the name of the API.
     pub name: Option<&'a str>,
-    /// Round-trip time between nodes; above 0 each runs in a network namespace, which takes root.
+    /// Round-trip time between nodes. If non-zero, each node runs in a network namespace, which requires root.
     pub rtt: Duration,
-    /// How long older versions of keys are kept; `None`: as the system does by default.
+    /// Retention period for old key versions, or `None` for the system's default.
     pub history: Option<Duration>,
     /// Number of nodes.
     pub nodes: u8,
     /// Whether Maree-DB runs in BFT mode.
     pub is_bft: bool,
-    /// Command in front of each node's, for example `env`; it must exec the node, to keep the pid.
+    /// Prefix for each node's command line, for example `env`. It must exec the node, so that the pid is preserved.
     pub launcher: Vec<OsString>,
-    /// What each node may take of the machine; any limit takes root.
+    /// Resource limits per node. Setting any limit requires root.
     pub limits: Limits,
 }
 
 impl<'a> Plan<'a> {
-    /// Three nodes on loopback addresses.
+    /// Returns a plan for three nodes on loopback addresses.
     pub fn new(api: Api, config: &'a str) -> Plan<'a> {
         Plan {
             api,
@@ -69,10 +69,10 @@ impl<'a> Plan<'a> {
     }
 }
 
-/// Checks that these systems are there, before anything is measured: otherwise the second one would be missed after minutes.
+/// Checks up front that all `systems` are installed, so that a run does not fail minutes later.
 ///
 /// # Errors
-/// One is not installed.
+/// Returns an error if a system is not installed.
 pub fn check_installed(systems: &[Api]) -> Result<(), String> {
     if systems.contains(&Api::Etcd) {
         etcd::check_installed()?;
@@ -80,20 +80,20 @@ pub fn check_installed(systems: &[Api]) -> Result<(), String> {
     Ok(())
 }
 
-/// A cluster.
+/// A running Maree-DB or etcd cluster.
 pub struct Servers {
     /// The system, and the API that clients use.
     pub api: Api,
-    /// Address of each node for that API.
+    /// Address at which each node serves `api`.
     pub addrs: Vec<SocketAddr>,
     nodes: Nodes,
     dir: PathBuf,
     _places: Places,
-    /// One for each node if they are limited. Dropped after them.
+    /// One cgroup per node, if limits are set. Dropped after the nodes.
     _groups: Vec<ControlGroup>,
 }
 
-/// Where the nodes run. Dropped after them.
+/// The network resources that the nodes use. Dropped after the nodes.
 enum Places {
     Loopback { _addresses: Addresses },
     Namespaces { _network: Network },
@@ -123,9 +123,9 @@ enum Nodes {
 /// How a node is stopped.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Stop {
-    /// SIGTERM, then all the time that it needs.
+    /// Sends SIGTERM and lets the node shut down.
     Graceful,
-    /// SIGKILL of all its processes.
+    /// Sends SIGKILL to all of the node's processes.
     Kill,
 }
 
@@ -135,13 +135,15 @@ impl Servers {
         Servers::start_on(plan, run_dir, &mut |_| Ok(())).await
     }
 
-    /// [`Servers::start`] that calls `prepare` with each node's empty data directory, for example to mount a file system there.
+    /// Like [`Servers::start`], but first calls `prepare` with each node's empty data directory, for example to mount a
+    /// file system there.
     pub async fn start_on(
         plan: &Plan<'_>,
         run_dir: &RunDirectory,
         prepare: &mut (dyn FnMut(&Path) -> Result<(), String> + Send),
     ) -> Result<Servers, String> {
-        // Lets a caller that selects between this and signals set the handlers before there are processes.
+        // Yield, so that a caller that selects on this future and on signals installs its handlers before any process
+        // starts.
         tokio::task::yield_now().await;
         let to_text = |error: io::Error| error.to_string();
         let api = plan.api;
@@ -210,7 +212,7 @@ impl Servers {
                     client.put("first".into(), "value".into()).await
                 };
                 let written = write.await;
-                // Otherwise another process on its port has answered.
+                // If the node has exited, the response came from another process on its port.
                 self.check_running()?;
                 match written {
                     Ok(()) => break,
@@ -222,7 +224,7 @@ impl Servers {
         Ok(())
     }
 
-    /// An error if the supervisor, or the etcd, of a node has ended.
+    /// Returns an error if any node's supervisor or etcd process has exited.
     fn check_running(&mut self) -> Result<(), String> {
         match &mut self.nodes {
             Nodes::Maree(cluster) => {
@@ -237,12 +239,12 @@ impl Servers {
         }
     }
 
-    /// Number of nodes.
+    /// Returns the number of nodes.
     pub fn count(&self) -> usize {
         self.addrs.len()
     }
 
-    /// The cluster if the system is Maree-DB.
+    /// Returns the Maree-DB cluster, or `None` for etcd.
     pub fn cluster(&self) -> Option<&Cluster> {
         match &self.nodes {
             Nodes::Maree(cluster) => Some(cluster),
@@ -250,7 +252,7 @@ impl Servers {
         }
     }
 
-    /// The running processes of a node.
+    /// Returns the running processes of a node.
     pub fn processes(&self, node: usize) -> Vec<Process> {
         let mut all = match &self.nodes {
             Nodes::Etcd(nodes) => vec![("etcd", nodes[node].child.id())],
@@ -268,12 +270,12 @@ impl Servers {
         all
     }
 
-    /// The running processes of each node.
+    /// Returns the running processes of each node.
     pub fn all_processes(&self) -> Vec<Vec<Process>> {
         (0..self.count()).map(|node| self.processes(node)).collect()
     }
 
-    /// Processes that have ended or were started since `before`, as text.
+    /// Describes the processes that have exited or started since `before`.
     pub fn replaced(&self, before: &[Vec<Process>]) -> Vec<String> {
         let nodes = before.iter().zip(self.all_processes()).enumerate();
         let replaced = nodes.flat_map(|(node, (before, now))| {
@@ -283,18 +285,18 @@ impl Servers {
         replaced.collect()
     }
 
-    /// Checks that all processes are those of `before`: otherwise measurements are wrong.
+    /// Checks that the processes still match `before`. Any change invalidates a measurement.
     ///
     /// # Errors
-    /// One has died, or has been started since.
+    /// Returns an error if a process has exited or started.
     pub fn check_unchanged(&self, before: &[Vec<Process>]) -> Result<(), String> {
         match self.replaced(before) {
             replaced if replaced.is_empty() => Ok(()),
-            replaced => Err(format!("died or restarted: {}", replaced.join(", "))),
+            replaced => Err(format!("processes died or restarted: {}", replaced.join(", "))),
         }
     }
 
-    /// The first node that says that it leads; `except` is not asked.
+    /// Returns the first node, other than `except`, that reports itself as leader.
     pub async fn leader(&self, except: Option<usize>) -> Option<usize> {
         for node in (0..self.count()).filter(|node| Some(*node) != except) {
             if self.says_it_leads(node).await {
@@ -304,10 +306,10 @@ impl Servers {
         None
     }
 
-    /// The address of the node that leads the keys. All of them are in one range so far.
+    /// Returns the address of the leader for the keys, assuming that they are all in one partition.
     ///
     /// # Errors
-    /// No node is known to.
+    /// Returns an error if no leader is known.
     pub async fn leader_of_keys(&self) -> Result<SocketAddr, String> {
         let leader = match &self.nodes {
             Nodes::Etcd(_) => self.leader(None).await,
@@ -321,11 +323,11 @@ impl Servers {
                 })
             }
         };
-        let leader = leader.ok_or("no node leads the keys")?;
+        let leader = leader.ok_or("no leader is known for the benchmark's keys")?;
         Ok(self.addrs[leader])
     }
 
-    /// Whether a node says that it leads: in its status, or in etcd's metrics.
+    /// Returns whether a node reports itself as leader, in its status (Maree-DB) or its metrics (etcd).
     async fn says_it_leads(&self, node: usize) -> bool {
         match &self.nodes {
             Nodes::Maree(cluster) => {
@@ -342,7 +344,7 @@ impl Servers {
         }
     }
 
-    /// Paths of a node's state and of its log.
+    /// Returns the paths of a node's state and log.
     pub fn data_and_log(&self, node: usize) -> (PathBuf, PathBuf) {
         match &self.nodes {
             Nodes::Etcd(nodes) => {
@@ -361,36 +363,36 @@ impl Servers {
         all.map(|(_, pid)| pid).collect()
     }
 
-    /// CPU time of all running processes so far.
+    /// Returns the cumulative CPU time of all running processes.
     pub fn cpu(&self) -> Duration {
         self.pids().into_iter().filter_map(usage::cpu).sum()
     }
 
-    /// CPU time of all running processes so far, and the bytes that they have had read from disks.
+    /// Returns the cumulative CPU time and bytes read from disk of all running processes.
     pub fn used(&self) -> (Duration, u64) {
         let read = self.pids().into_iter().filter_map(usage::disk_read);
         (self.cpu(), read.sum())
     }
 
-    /// Memory and disk space of all nodes, as text for a message.
+    /// Formats the total memory and disk usage of all nodes.
     pub fn footprint(&self) -> String {
         format!(
-            "all nodes: {} MiB of memory (PSS), {} MiB of files, of that {} MiB of data",
+            "all nodes: {} MiB of memory (PSS), {} MiB of files, including {} MiB of data",
             Memory::sum(self.pids()).pss_kib / 1024,
             usage::disk_bytes(&self.dir) >> 20,
             (0..self.count()).map(|node| usage::disk_bytes(&self.data_and_log(node).0)).sum::<u64>() >> 20
         )
     }
 
-    /// Stops a node, and waits until all its processes have ended.
+    /// Stops a node and waits until all its processes have exited.
     ///
     /// # Errors
-    /// It takes more than 20 s.
+    /// Returns an error if this takes more than 20 s.
     pub async fn stop_node(&mut self, node: usize, how: Stop) -> Result<(), String> {
         let limit = Duration::from_secs(20);
         let processes = self.processes(node);
         let signalled = match how {
-            // Only the first one, which is the supervisor or etcd.
+            // Signal only the first process, which is the supervisor or etcd.
             Stop::Graceful => 1,
             Stop::Kill => processes.len(),
         };
@@ -399,7 +401,7 @@ impl Servers {
             Stop::Kill => Signal::SIGKILL,
         };
         for (_, pid) in processes.iter().take(signalled) {
-            // It fails if the process has just ended by itself.
+            // The process may have exited already.
             let _ = kill(Pid::from_raw(pid.cast_signed()), signal);
         }
         let end = Instant::now() + limit;
@@ -410,26 +412,26 @@ impl Servers {
             Nodes::Etcd(nodes) => {
                 while nodes[node].child.try_wait().map_err(|error| error.to_string())?.is_none() {
                     if Instant::now() > end {
-                        return Err(format!("etcd does not end within {limit:?}"));
+                        return Err(format!("etcd did not exit within {limit:?}"));
                     }
                     tokio::time::sleep(Duration::from_millis(5)).await;
                 }
             }
         }
-        // Daemons are no children of this process: `wait` does not work.
+        // The daemons are not children of this process, so `wait` cannot be used.
         while processes.iter().any(|(_, pid)| usage::cpu(*pid).is_some()) {
             if Instant::now() > end {
-                return Err(format!("processes are left after {limit:?}"));
+                return Err(format!("some processes are still running after {limit:?}"));
             }
             tokio::time::sleep(Duration::from_millis(1)).await;
         }
         Ok(())
     }
 
-    /// Starts a node that was stopped; does not wait until it serves.
+    /// Starts a stopped node without waiting for it to serve.
     ///
     /// # Errors
-    /// The executable cannot be started.
+    /// Returns an error if the executable cannot be started.
     pub fn start_node(&mut self, node: usize) -> Result<(), String> {
         let started = match &mut self.nodes {
             Nodes::Maree(cluster) => cluster.nodes[node].start(),
@@ -438,10 +440,10 @@ impl Servers {
         started.map_err(|error| error.to_string())
     }
 
-    /// Stops all nodes gracefully, starts them again, and waits until they serve.
+    /// Stops all nodes gracefully, restarts them, and waits until they serve.
     ///
     /// # Errors
-    /// One does not end or does not serve.
+    /// Returns an error if a node does not exit or does not serve again.
     pub async fn restart(&mut self) -> Result<(), String> {
         for node in 0..self.count() {
             self.stop_node(node, Stop::Graceful).await?;
@@ -464,7 +466,7 @@ impl Servers {
     }
 }
 
-/// Waits until a node has ended, and returns what it said.
+/// Waits until any node exits, and returns a message with the tail of its log.
 async fn await_end(cluster: &Cluster) -> String {
     loop {
         let mut nodes = cluster.nodes.iter();
@@ -479,26 +481,26 @@ fn has_ended(node: &Node) -> String {
     let said = node.log_tail();
     // The first line is a heading.
     if said.lines().nth(1).is_none() {
-        return format!("{} has ended, and said nothing", node.name);
+        return format!("{} exited without any output", node.name);
     }
-    format!("{} has ended\n{said}", node.name)
+    format!("{} exited\n{said}", node.name)
 }
 
-/// Whether a process exists and is no zombie.
+/// Returns whether a process exists and is not a zombie.
 fn is_running(pid: u32) -> bool {
     let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
     let state = stat.rsplit_once(") ").map(|(_, rest)| rest);
     state.is_some_and(|state| !state.starts_with('Z'))
 }
 
-/// Names of the processes that only one of these lists has with this pid.
+/// Returns the names of the processes that do not appear in both lists with the same pid.
 fn changed(before: &[Process], now: &[Process]) -> BTreeSet<&'static str> {
     let gone = before.iter().filter(|process| !now.contains(process));
     let new = now.iter().filter(|process| !before.contains(process));
     gone.chain(new).map(|(name, _)| *name).collect()
 }
 
-/// Creates a data directory for its owner only, as etcd demands, and calls `prepare` with it.
+/// Creates a data directory with owner-only permissions, as etcd requires, and calls `prepare` with it.
 pub(super) fn create_data_dir(
     data: &Path,
     prepare: &mut (dyn FnMut(&Path) -> Result<(), String> + Send),
@@ -527,11 +529,11 @@ mod tests {
     async fn a_server_that_ends_at_once_is_not_waited_for() {
         let dir = tempfile::tempdir().unwrap();
         let run_dir = mareedb_testbed::directory::lock_and_empty(&dir.path().join("run")).unwrap();
-        for (server, expected) in [("/bin/true", "node1 has ended, and said nothing"), ("/no-such", "No such file")] {
+        for (server, expected) in [("/bin/true", "node1 exited without any output"), ("/no-such", "No such file")] {
             let plan = Plan { server: Some(Path::new(server)), nodes: 1, ..Plan::new(Api::MareeGrpc, "") };
             let started = Servers::start(&plan, &run_dir);
             let started = tokio::time::timeout(START_LIMIT / 2, started).await;
-            let why = started.expect("at once").err().unwrap();
+            let why = started.expect("startup fails immediately").err().unwrap();
             assert!(why.starts_with(&format!("{server}: {expected}")), "{why}");
         }
     }
@@ -544,7 +546,7 @@ mod tests {
         child.kill().unwrap();
         let end = Instant::now() + Duration::from_secs(20);
         while is_running(child.id()) {
-            assert!(Instant::now() < end, "it does not end");
+            assert!(Instant::now() < end, "the child did not exit");
             std::thread::sleep(Duration::from_millis(5));
         }
         child.wait().unwrap();

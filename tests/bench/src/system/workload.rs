@@ -12,12 +12,12 @@ use std::net::SocketAddr;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// Keys that one scan reads.
+/// Number of keys per scan.
 const SCAN_ITEMS: u32 = 100;
-/// Clients of [`fill`].
+/// Number of clients that [`fill`] uses.
 const WRITERS: usize = 64;
 
-/// What the keys of a queue begin with.
+/// Prefix of the queue's keys.
 pub const QUEUE: &str = "job-";
 
 /// The requests of a workload.
@@ -32,9 +32,9 @@ pub enum Operation {
     Scan,
     /// A comparison and a write.
     Txn,
-    /// Nine reads for one write.
+    /// Nine reads for every write.
     Mixed,
-    /// Linearizable reads of the first key of a queue, [`QUEUE`].
+    /// Linearizable reads of the first key with the prefix [`QUEUE`].
     #[value(skip)]
     First,
 }
@@ -51,49 +51,51 @@ impl fmt::Display for Operation {
     }
 }
 
-/// A workload: what clients request, and how fast.
+/// The type and rate of requests that clients send.
 #[derive(Clone, Debug)]
 pub struct Workload {
-    /// What each request does.
+    /// The type of request.
     pub operation: Operation,
     /// Number of clients, spread over the nodes.
     pub clients: usize,
-    /// The library that they call gRPC with.
+    /// The gRPC client implementation.
     pub grpc: GrpcClient,
-    /// Requests a second of all clients together (open loop); 0: each client sends the next one after the answer (closed loop).
+    /// Total requests per second (open loop). If 0, each client sends its next request when the previous one completes
+    /// (closed loop).
     pub rate: u32,
-    /// Length of the measurement, after a fifth of it to warm up.
+    /// Measurement time, excluding the warm-up, which defaults to one fifth of it.
     pub time: Duration,
     /// Size of each value.
     pub value_bytes: usize,
-    /// Number of keys, from which each request takes a random one.
+    /// Number of keys. Each request picks one at random.
     pub keys: u64,
-    /// Names the key with a number.
+    /// Maps a key number to a key.
     pub key: fn(u64) -> String,
 }
 
 /// Results of a workload.
 #[derive(Clone, Debug, Serialize)]
 pub struct Figures {
-    /// Successful requests a second.
+    /// Successful requests per second.
     pub ops_per_s: f64,
-    /// Median latency; in an open loop from when the request was due.
+    /// Median latency. In an open loop, latency is measured from the request's scheduled start.
     pub p50_ms: f64,
     /// 99th percentile of the latency.
     pub p99_ms: f64,
     /// 99.9th percentile of the latency.
     pub p999_ms: f64,
-    /// Longest latency.
+    /// Maximum latency.
     pub max_ms: f64,
-    /// CPU time of all nodes for each successful request.
+    /// CPU time of all nodes per successful request.
     pub cpu_us_per_op: f64,
-    /// What all nodes read from disks for each successful request.
+    /// Data that all nodes read from disk per successful request.
     pub read_kib_per_op: f64,
-    /// Failed requests, also those before the measurement.
+    /// Number of failed requests, including those during the warm-up.
     pub errors: u64,
 }
 impl Figures {
-    /// Of latencies in microseconds, gathered in this time, with [`Servers::used`] before and after it.
+    /// Computes the results from latencies in microseconds that were recorded over `time`, and from
+    /// [`Servers::resource_usage`] before and after.
     pub fn new(
         latencies: &Histogram<u64>,
         time: Duration,
@@ -119,13 +121,13 @@ impl fmt::Display for Figures {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(
             f,
-            "{:>8.0} ops/s, p50 {:.2} ms, p99 {:.2} ms, {:.0} us of server CPU and {:.1} KiB from disk an op, {} errors",
+            "{:>8.0} ops/s, p50 {:.2} ms, p99 {:.2} ms, {:.0} us of server CPU and {:.1} KiB from disk per op, {} errors",
             self.ops_per_s, self.p50_ms, self.p99_ms, self.cpu_us_per_op, self.read_kib_per_op, self.errors
         )
     }
 }
 
-/// Random numbers of one client, always the same ones (xorshift64*).
+/// A deterministic per-client random number generator (xorshift64*).
 struct Random(u64);
 impl Random {
     fn below(&mut self, bound: u64) -> u64 {
@@ -136,39 +138,40 @@ impl Random {
     }
 }
 
-/// The name of a key.
+/// Returns the key with the given number.
 pub fn key(number: u64) -> String {
     format!("key-{number:08}")
 }
 
 struct ClientFigures {
-    /// Latencies in the measured time, in microseconds.
+    /// Latencies within the measurement window, in microseconds.
     latencies: Histogram<u64>,
     errors: u64,
     last_error: Option<String>,
 }
 
-/// Runs a workload and measures it, after a fifth of its time to warm up.
+/// Measures a workload after a warm-up of one fifth of its duration.
 ///
 /// # Errors
-/// Clients cannot connect, no request succeeds, or a server process dies. [`Figures::errors`] counts single failures.
+/// Returns an error if a client cannot connect, no request succeeds, or a server process dies. Individual request
+/// failures are counted in [`Stats::errors`].
 pub async fn measure(servers: &Servers, workload: &Workload) -> Result<Figures, String> {
     let mut clients = connect(servers, workload).await?;
     measure_with(&mut clients, servers, workload, workload.time / 5).await
 }
 
-/// The clients of a workload, spread over the nodes.
+/// Connects a workload's clients, spread over all nodes.
 ///
 /// # Errors
-/// One cannot connect.
+/// Returns an error if a client cannot connect.
 pub async fn connect(servers: &Servers, workload: &Workload) -> Result<Vec<Client>, String> {
     connect_to(&servers.addrs, servers, workload).await
 }
 
-/// The clients of a workload, spread over some nodes.
+/// Connects a workload's clients, spread over `addrs`.
 ///
 /// # Errors
-/// One cannot connect.
+/// Returns an error if a client cannot connect.
 pub async fn connect_to(addrs: &[SocketAddr], servers: &Servers, workload: &Workload) -> Result<Vec<Client>, String> {
     let mut clients = Vec::new();
     for client in 0..workload.clients {
@@ -178,10 +181,10 @@ pub async fn connect_to(addrs: &[SocketAddr], servers: &Servers, workload: &Work
     Ok(clients)
 }
 
-/// [`measure`] with clients that are connected already, and may be used again.
+/// Like [`measure`], but uses already connected clients, which can be reused afterwards.
 ///
 /// # Errors
-/// As [`measure`].
+/// See [`measure`].
 pub async fn measure_with(
     clients: &mut Vec<Client>,
     servers: &Servers,
@@ -200,7 +203,7 @@ pub async fn measure_with(
     let before = servers.used();
     tokio::time::sleep_until(end).await;
     let used = servers.used();
-    // The CPU time of a process that has died is missing.
+    // If a process died, its CPU time is missing from the total.
     servers.check_unchanged(&processes)?;
     let mut latencies = histogram();
     let mut errors = 0;
@@ -214,12 +217,12 @@ pub async fn measure_with(
     }
     if latencies.is_empty() {
         return Err(last_error.map_or_else(
-            || "no request ended within the measured time: measure longer".to_owned(),
+            || "no request completed during the measurement; increase its duration".to_owned(),
             |why| format!("no request succeeded: {why}"),
         ));
     }
     if let Some(why) = last_error {
-        eprintln!("  {errors} requests failed, one with: {why}");
+        eprintln!("  {errors} requests failed, for example: {why}");
     }
     Ok(Figures::new(&latencies, workload.time, (before, used), errors))
 }
@@ -227,7 +230,7 @@ pub async fn measure_with(
 /// Writes every key once.
 ///
 /// # Errors
-/// A write fails.
+/// Returns an error if a write fails.
 pub async fn fill(servers: &Servers, keys: u64, value_bytes: usize) -> Result<(), String> {
     let value = Bytes::from(vec![b'v'; value_bytes]);
     let plan = bulk::Plan {
@@ -235,7 +238,7 @@ pub async fn fill(servers: &Servers, keys: u64, value_bytes: usize) -> Result<()
         pair: move |number| (key(number), value.clone()),
         txn_puts: match servers.api {
             Api::MareeRest => 1,
-            // Some 64 KiB, and no more operations than either system allows.
+            // Aim for about 64 KiB per transaction, within the operation limits of both systems.
             _ => (64 << 10) / (value_bytes as u64).clamp(640, 64 << 10),
         },
         clients: WRITERS,
@@ -243,7 +246,7 @@ pub async fn fill(servers: &Servers, keys: u64, value_bytes: usize) -> Result<()
     };
     let mut writing = Writing::start(servers, plan).await?;
     let written = writing.finish(Duration::from_secs(10), |_| {}).await;
-    written.map_err(|why| format!("the keys cannot be written: {why}"))
+    written.map_err(|why| format!("cannot write the keys: {why}"))
 }
 
 async fn run_client(
@@ -256,7 +259,7 @@ async fn run_client(
     let mut random = Random(number as u64 * 0x9E37_79B9 + 0x1234_5677);
     let value = Bytes::from(vec![b'v'; workload.value_bytes]);
     let mut figures = ClientFigures { latencies: histogram(), errors: 0, last_error: None };
-    // In an open loop the clients' requests are due one after the other.
+    // In an open loop, the clients' schedules are staggered.
     let pace = (workload.rate > 0).then(|| Duration::from_secs_f64(workload.clients as f64 / f64::from(workload.rate)));
     let mut due =
         Instant::now() + pace.map_or(Duration::ZERO, |pace| pace.mul_f64(number as f64 / workload.clients as f64));

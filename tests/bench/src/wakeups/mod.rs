@@ -1,7 +1,7 @@
-//! `maree-db-bench wakeups`: every wake-up between a client's request and its answer, with what it costs.
+//! `maree-db-bench wakeups`: lists every thread wake-up between a request and its response, with its cost.
 //!
-//! One client asks while perf records which thread wakes which. Each answer's way is then followed backwards, from the client that is woken to the
-//! client that has sent.
+//! One client sends requests while perf records which thread wakes which. Each request's path is then traced backwards,
+//! from the client's wake-up to the point where it sent the request.
 
 mod path;
 mod trace;
@@ -17,34 +17,34 @@ use std::sync::{Arc, mpsc};
 use trace::What;
 
 const KEYS: u64 = 1_000;
-/// Requests before perf starts.
+/// Number of requests to send before perf starts.
 const WARM_UP: u64 = 300;
-/// What comes less often than this for a request is not shown.
+/// Wake-ups that occur less often than this per request are omitted.
 const RARE: f64 = 0.05;
 
-/// Options of the measurement.
+/// Command-line options of the benchmark.
 #[derive(Debug, clap::Args)]
 pub struct Args {
-    /// Seconds that each kind of request is recorded.
+    /// Time to record each kind of request, in seconds.
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..60))]
     pub seconds: u32,
-    /// Lines for the configuration of each node.
+    /// Extra configuration lines for each node.
     #[arg(long, default_value = "")]
     pub config: String,
-    /// Directory for data, logs and records, made anew.
+    /// Directory for data, logs and perf recordings. It is emptied before the run.
     #[arg(long, default_value = "target/wakeups")]
     pub dir: PathBuf,
 }
 
-/// Runs it and prints the lists.
+/// Runs the benchmark and prints the wake-ups.
 ///
 /// # Errors
-/// No perf, no root, a cluster does not start, or a request fails.
+/// Returns an error if perf is missing, the process is not root, the cluster does not start, or a request fails.
 pub async fn run(args: &Args) -> Result<(), String> {
     let run_dir = directory::lock_and_empty(&args.dir)?;
     let servers = Servers::start(&Plan::new(Api::MareeGrpc, &args.config), &run_dir).await?;
     crate::system::fill(&servers, KEYS, 256).await?;
-    let leader = servers.leader(None).await.ok_or("no node leads")?;
+    let leader = servers.leader(None).await.ok_or("no node reports a leader")?;
     let follower = (leader + 1) % servers.count();
     for (what, node, is_put) in [
         ("put through the leader", leader, true),
@@ -54,7 +54,7 @@ pub async fn run(args: &Args) -> Result<(), String> {
     ] {
         record(args, &run_dir, &servers, node, is_put).await?;
         if servers.leader(None).await != Some(leader) {
-            return Err("another node leads now: run it again".into());
+            return Err("the leader changed during the measurement; run the benchmark again".into());
         }
         let names = names(&servers, leader, node);
         print(what, &run_dir.path().join("perf.data"), &names)?;
@@ -62,7 +62,7 @@ pub async fn run(args: &Args) -> Result<(), String> {
     servers.stop().await
 }
 
-/// Records what perf sees while one client asks this node.
+/// Records a perf trace while one client sends requests to `node`.
 async fn record(
     args: &Args,
     run_dir: &RunDirectory,
@@ -74,7 +74,7 @@ async fn record(
     let stop = Arc::new(AtomicBool::new(false));
     let stopped = stop.clone();
     let (warm, is_warm) = mpsc::channel();
-    // A thread of its own, so that no other one is between the client and its connection.
+    // Use a dedicated thread, so that no other thread sits between the client and its connection.
     let client = std::thread::Builder::new().name(path::CLIENT.into());
     let client = client.spawn(move || {
         let runtime =
@@ -100,7 +100,7 @@ async fn record(
         })
     });
     let client = client.map_err(|error| error.to_string())?;
-    // It fails if the client has ended, which says why below.
+    // This fails if the client thread has exited. The join below reports the cause.
     let _ = is_warm.recv();
     let perf = Command::new("perf")
         .args(["record", "-q", "-a", "-m", "4096", "-o"])
@@ -110,21 +110,21 @@ async fn record(
         .stdin(Stdio::null())
         .status();
     stop.store(true, Ordering::Relaxed);
-    client.join().map_err(|_| "the client has panicked")??;
+    client.join().map_err(|_| "the client thread panicked")??;
     match perf {
         Ok(status) if status.success() => Ok(()),
-        Ok(status) => Err(format!("perf ended with {status}; it needs root")),
+        Ok(status) => Err(format!("perf failed with {status}; it must run as root")),
         Err(error) => Err(format!("perf: {error}; on Debian: apt-get install linux-perf")),
     }
 }
 
-/// What each thread is called in the lists, by its id.
+/// Returns the display name of each thread, by thread id.
 fn names(servers: &Servers, leader: usize, asked: usize) -> HashMap<u32, String> {
     let mut names = HashMap::new();
     for (node, processes) in servers.all_processes().iter().enumerate() {
         let role = match node {
             node if node == leader => "leader",
-            node if node == asked => "asked follower",
+            node if node == asked => "target follower",
             _ => "follower",
         };
         for (process, pid) in processes {
@@ -145,17 +145,17 @@ fn names(servers: &Servers, leader: usize, asked: usize) -> HashMap<u32, String>
     names
 }
 
-/// A thread's name without the number that tells it from its like.
+/// Returns a thread's name without the suffix that distinguishes threads of the same kind.
 fn thread_name(comm: &str) -> &str {
     let comm = comm.split('/').next().unwrap_or_default();
     comm.trim_end_matches(|c: char| c.is_ascii_digit() || c == '-')
 }
 
-#[allow(clippy::print_stdout, reason = "its output is its purpose")]
+#[allow(clippy::print_stdout, reason = "the benchmark prints its results")]
 fn print(what: &str, record: &Path, names: &HashMap<u32, String>) -> Result<(), String> {
     let events = trace::read(record)?;
-    let client = trace::thread_called(&events, path::CLIENT).ok_or("the client is not in perf's record")?;
-    // Workers of the kernel finish what the disk has done.
+    let client = trace::thread_called(&events, path::CLIENT).ok_or("the perf recording does not contain the client thread")?;
+    // Also name kernel threads, because kernel workers complete disk I/O.
     let mut all = names.clone();
     all.insert(client, path::CLIENT.into());
     for event in &events {
@@ -166,21 +166,21 @@ fn print(what: &str, record: &Path, names: &HashMap<u32, String>) -> Result<(), 
     }
     let ways = path::ways(&events, client, &all);
     if ways.is_empty() {
-        return Err("no request is in perf's record".into());
+        return Err("the perf recording contains no complete request".into());
     }
     let requests = ways.len();
     println!(
-        "\n{what}: {requests} requests; medians: {:.0} us, {:.0} wake-ups one after the other",
+        "\n{what}: {requests} requests; medians: {:.0} us, {:.0} sequential wake-ups",
         median(ways.iter().map(|way| way.us())),
         median(ways.iter().map(|way| way.hops.len() as f64)),
     );
-    println!("  a request  starts us  runs us  woken <- by");
+    println!("    per req   delay us   run us  thread <- woken by");
     for hop in path::common(&ways) {
         if hop.each >= RARE {
             println!("  {:>9.2} {:>10.0} {:>8.0}  {} <- {}", hop.each, hop.delay_us, hop.runs_us, hop.thread, hop.by);
         }
     }
-    println!("  all wake-ups of the nodes meanwhile, for each request:");
+    println!("  all wake-ups of node threads, per request:");
     for (thread, woken) in path::count(&events, names) {
         let each = woken as f64 / requests as f64;
         if each >= RARE {

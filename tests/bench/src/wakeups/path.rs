@@ -1,7 +1,8 @@
-//! Follows the way of each answer backwards.
+//! Traces the path of each request backwards from its response.
 //!
-//! The thread that woke the client was itself woken by another one, and so on, until the one that the client has woken. A thread that an interrupt
-//! has woken had waited for the disk or for a moment: before that it had been woken by the one that wanted something of it.
+//! The thread that woke the client was itself woken by another thread, and so on, back to the thread that the client
+//! woke. A thread woken by an interrupt was waiting for the disk or a timer, so the trace continues at that thread's
+//! previous wake-up.
 
 use super::trace::{Event, IDLE, What};
 use crate::system::median;
@@ -9,45 +10,45 @@ use std::collections::{BTreeMap, HashMap};
 
 /// Name of the client's thread.
 pub(super) const CLIENT: &str = "client";
-/// An interrupt of the disk wakes the waiting thread within this time.
+/// Maximum time from a disk interrupt to the wake-up of the waiting thread.
 const INTERRUPT_NS: u64 = 50_000;
-/// Longer ways are circles.
+/// Maximum path length. Longer paths are assumed to be cycles.
 const HOPS_MAX: usize = 60;
 
 /// A wake-up.
 #[derive(Clone, Debug, PartialEq)]
 pub(super) struct Hop {
-    /// Who is woken.
+    /// Name of the woken thread.
     pub(super) thread: String,
-    /// By whom.
+    /// Name of the thread or interrupt source that caused the wake-up.
     pub(super) by: String,
-    /// Time from the wake-up until it runs.
+    /// Time from the wake-up until the thread runs.
     pub(super) delay_us: f64,
-    /// Time from then until the next wake-up on the way.
+    /// Time from when the thread starts running until the next wake-up on the path.
     pub(super) runs_us: f64,
 }
 
-/// The wake-ups from a request to its answer, in the order of time.
+/// The wake-ups between a request and its response, in chronological order.
 #[derive(Clone, Debug, PartialEq)]
 pub(super) struct Way {
     pub(super) hops: Vec<Hop>,
 }
 
 impl Way {
-    /// Time from the first wake-up until the client runs.
+    /// Returns the time from the first wake-up until the client runs.
     pub(super) fn us(&self) -> f64 {
         self.hops.iter().map(|hop| hop.delay_us + hop.runs_us).sum()
     }
 }
 
-/// The events of one thread, as indices of all events.
+/// The events of one thread, as indices into the list of all events.
 #[derive(Default)]
 struct Life {
     woken: Vec<usize>,
     runs: Vec<usize>,
 }
 
-/// The ways of all requests that are whole in the record.
+/// Returns the paths of all requests that were recorded completely.
 pub(super) fn ways(events: &[Event], client: u32, names: &HashMap<u32, String>) -> Vec<Way> {
     let mut lives: HashMap<u32, Life> = HashMap::new();
     for (at, event) in events.iter().enumerate() {
@@ -62,7 +63,7 @@ pub(super) fn ways(events: &[Event], client: u32, names: &HashMap<u32, String>) 
     ways.collect()
 }
 
-/// The way that ends with this wake-up of the client; `None`: it does not begin with the client.
+/// Returns the path that ends with the given wake-up of the client, or `None` if it does not start at the client.
 fn way(
     events: &[Event],
     lives: &HashMap<u32, Life>,
@@ -77,7 +78,7 @@ fn way(
         let life = lives.get(&thread)?;
         let ran = life.runs[life.runs.partition_point(|at| *at < woken)..].first()?;
         let (woken_at, ran_at) = (events[woken].at, events[*ran].at);
-        // It may be woken again, by another one, before it runs or while it does.
+        // Another thread may wake this thread again before or while it runs.
         let until = next_at.unwrap_or(ran_at);
         let waker = events[woken].thread;
         hops.push(Hop {
@@ -91,7 +92,7 @@ fn way(
             return Some(Way { hops });
         }
         next_at = Some(woken_at);
-        // An interrupt stands for the thread itself, which had begun to wait.
+        // After an interrupt, continue with the same thread, since it initiated the wait.
         thread = if waker == IDLE { thread } else { waker };
         let earlier = &lives.get(&thread)?.woken;
         woken = *earlier[..earlier.partition_point(|at| *at < woken)].last()?;
@@ -103,7 +104,7 @@ fn name(thread: u32, names: &HashMap<u32, String>) -> String {
     names.get(&thread).map_or("unknown".into(), Clone::clone)
 }
 
-/// What has caused this wake-up.
+/// Returns the name of the thread or interrupt source that caused a wake-up.
 fn by(events: &[Event], woken: usize, names: &HashMap<u32, String>) -> String {
     let event = &events[woken];
     if event.thread != IDLE {
@@ -118,11 +119,11 @@ fn by(events: &[Event], woken: usize, names: &HashMap<u32, String>) -> String {
     }
 }
 
-/// A wake-up that many ways have in common.
+/// Statistics of a wake-up that occurs on many paths.
 pub(super) struct Common<'a> {
     pub(super) thread: &'a str,
     pub(super) by: &'a str,
-    /// How often it comes on a way.
+    /// Mean number of occurrences per path.
     pub(super) each: f64,
     /// The median of [`Hop::delay_us`].
     pub(super) delay_us: f64,
@@ -130,9 +131,9 @@ pub(super) struct Common<'a> {
     pub(super) runs_us: f64,
 }
 
-/// The wake-ups of all ways, in the order in which they mostly come.
+/// Aggregates the wake-ups of all paths, ordered by their median position.
 pub(super) fn common(ways: &[Way]) -> Vec<Common<'_>> {
-    // Positions on the way, from 0 to 1, with the wake-up.
+    // Record each wake-up with its relative position on the path, from 0 to 1.
     let mut all: BTreeMap<(&str, &str), Vec<(f64, &Hop)>> = BTreeMap::new();
     for way in ways {
         for (at, hop) in way.hops.iter().enumerate() {
@@ -154,7 +155,7 @@ pub(super) fn common(ways: &[Way]) -> Vec<Common<'_>> {
     common.collect()
 }
 
-/// How often each thread of the nodes was woken, most often first.
+/// Returns the number of wake-ups of each node thread, in descending order.
 pub(super) fn count(events: &[Event], names: &HashMap<u32, String>) -> Vec<(String, u64)> {
     let mut woken: HashMap<&str, u64> = HashMap::new();
     for event in events {

@@ -1,9 +1,9 @@
-//! Reads perf's record of the scheduler's events.
+//! Parses scheduler events from a perf recording.
 
 use std::path::Path;
 use std::process::{Command, Stdio};
 
-/// The thread that a processor runs while it has nothing to do. Interrupts wake others in its name.
+/// Id of the idle thread. Wake-ups from interrupts are attributed to it.
 pub(super) const IDLE: u32 = 0;
 
 /// An event, with its time in ns.
@@ -11,25 +11,25 @@ pub(super) const IDLE: u32 = 0;
 pub(super) struct Event {
     pub(super) at: u64,
     pub(super) cpu: u32,
-    /// The thread that ran there.
+    /// The thread that was running on the CPU.
     pub(super) thread: u32,
     pub(super) what: What,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum What {
-    /// This thread is woken.
+    /// The thread with this id and name is woken.
     Wakes(u32, String),
-    /// The processor goes on with this thread.
+    /// The CPU switches to this thread.
     Runs(u32),
     /// The disk has finished a request.
     DiskDone,
 }
 
-/// All events of a record, in the order of time.
+/// Returns all events of a recording in chronological order.
 ///
 /// # Errors
-/// perf cannot read it, or has lost events.
+/// Returns an error if `perf script` fails, for example because it cannot read the recording.
 pub(super) fn read(record: &Path) -> Result<Vec<Event>, String> {
     let script = Command::new("perf")
         .args(["script", "--ns", "-F", "tid,cpu,time,event,trace", "-i"])
@@ -39,7 +39,7 @@ pub(super) fn read(record: &Path) -> Result<Vec<Event>, String> {
         .map_err(|error| format!("perf: {error}"))?;
     if !script.status.success() {
         let said = String::from_utf8_lossy(&script.stderr);
-        return Err(format!("perf script ended with {}: {said}", script.status));
+        return Err(format!("perf script failed with {}: {said}", script.status));
     }
     let text = String::from_utf8_lossy(&script.stdout);
     let mut events: Vec<Event> = text.lines().filter_map(parse).collect();
@@ -47,7 +47,7 @@ pub(super) fn read(record: &Path) -> Result<Vec<Event>, String> {
     Ok(events)
 }
 
-/// `TID [CPU] SECONDS.NS: GROUP:EVENT: FIELDS`
+/// Parses a line of the form `TID [CPU] SECONDS.NS: GROUP:EVENT: FIELDS`.
 fn parse(line: &str) -> Option<Event> {
     let (thread, rest) = line.trim_start().split_once(char::is_whitespace)?;
     let (cpu, rest) = rest.trim_start().strip_prefix('[')?.split_once(']')?;
@@ -71,12 +71,12 @@ fn parse(line: &str) -> Option<Event> {
     })
 }
 
-/// The number that a text begins with.
+/// Parses the number at the start of `text`.
 fn number(text: &str) -> Option<u32> {
     text.split(|c: char| !c.is_ascii_digit()).next()?.parse().ok()
 }
 
-/// The id of the last thread with this name that was woken.
+/// Returns the id of the most recently woken thread with the given name.
 pub(super) fn thread_called(events: &[Event], wanted: &str) -> Option<u32> {
     events.iter().rev().find_map(|event| match &event.what {
         What::Wakes(thread, name) if name == wanted => Some(*thread),

@@ -1,4 +1,5 @@
-//! The same watches at an etcd: each a stream of its own, as at Maree-DB. No node is killed, since nothing here resumes them.
+//! Runs the watch benchmark against etcd, with one stream per watch as for Maree-DB. No node is killed, because this
+//! client does not resume watches.
 
 use super::{Args, HOT, text, time_events};
 use crate::system::etcd_api::watch_client::WatchClient;
@@ -12,10 +13,10 @@ use std::net::SocketAddr;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
-/// Watches of one connection, as in the Rust client.
+/// Maximum number of watches per connection, as in the Rust client.
 const STREAMS_MAX: usize = 250;
 
-/// Opens a watch for each range. Their tasks count the events.
+/// Opens a watch for each range, and returns the tasks that count their events.
 async fn open_all(addr: SocketAddr, ranges: Vec<KeyRange>, events: &watch::Sender<u64>) -> Result<JoinSet<()>, String> {
     let mut tasks = JoinSet::new();
     for ranges in ranges.chunks(STREAMS_MAX) {
@@ -24,7 +25,7 @@ async fn open_all(addr: SocketAddr, ranges: Vec<KeyRange>, events: &watch::Sende
             let request = WatchRequest { create_request: Some(WatchCreateRequest { key, range_end }) };
             let answer = client.watch(stream::iter([request]).chain(stream::pending())).await;
             let (mut messages, events) = (answer.map_err(text)?.into_inner(), events.clone());
-            // It says that the watch is there.
+            // The first message confirms that the watch was created.
             messages.message().await.map_err(text)?;
             tasks.spawn(async move {
                 while let Ok(Some(message)) = messages.message().await {
@@ -36,18 +37,18 @@ async fn open_all(addr: SocketAddr, ranges: Vec<KeyRange>, events: &watch::Sende
     Ok(tasks)
 }
 
-#[allow(clippy::print_stdout, reason = "its output is its purpose")]
+#[allow(clippy::print_stdout, reason = "the benchmark prints its results")]
 pub(super) async fn measure(args: &Args) -> Result<(), String> {
     let dir = lock_and_empty(&args.dir)?;
     let servers = Servers::start(&Plan::new(Api::Etcd, ""), &dir).await?;
-    let leader = servers.leader(None).await.ok_or("nobody leads")?;
+    let leader = servers.leader(None).await.ok_or("no node reports a leader")?;
     let (addr, pid) = (servers.addrs[leader], servers.processes(leader).first().map(|(_, pid)| *pid));
     let memory = || Memory::sum(pid).pss_kib as f64 / 1024.0;
     let (before, events) = (memory(), watch::Sender::new(0));
     let idle = (0..args.idle).map(|number| KeyRange::of_prefix(format!("idle/{number}/")));
     let _idle = open_all(addr, idle.collect(), &events).await?;
     println!(
-        "etcd\n  {} idle watches at one node: it has {:.0} MiB more, {:.0} in all",
+        "etcd\n  {} idle watches on one node: etcd uses {:.0} MiB more, {:.0} MiB in total",
         args.idle,
         memory() - before,
         memory()

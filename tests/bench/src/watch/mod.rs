@@ -1,4 +1,5 @@
-//! `maree-db-bench watch`: what idle watches take, how soon an event is at many, and that none is missed while nodes are killed.
+//! `maree-db-bench watch`: measures the memory of idle watches and the fan-out latency of events, and verifies that no
+//! event is missed while nodes are killed.
 
 mod etcd;
 
@@ -15,30 +16,30 @@ use tokio::time::{Instant, sleep, timeout};
 
 const HOT: &str = "hot";
 const PATIENCE: Duration = Duration::from_secs(60);
-/// Writes of the hot key whose events are timed, one after the other.
+/// Number of sequential writes to the hot key whose events are timed.
 const SAMPLES: usize = 200;
-/// Clients that write under kills.
+/// Number of clients that write while nodes are killed.
 const WRITERS: u32 = 40;
 
-/// Options of the measurement.
+/// Command-line options of the benchmark.
 #[derive(Debug, clap::Args)]
 pub struct Args {
-    /// Watches of prefixes that are written only at the end.
+    /// Number of idle watches, whose prefixes are written only at the end.
     #[arg(long, default_value_t = 10_000)]
     pub idle: usize,
-    /// Watches of one key.
+    /// Number of watches on the hot key.
     #[arg(long, default_value_t = 1_000)]
     pub hot: u64,
-    /// Writes of that key a second, while nodes are killed.
+    /// Writes per second to the hot key while nodes are killed.
     #[arg(long, default_value_t = 400, value_parser = clap::value_parser!(u32).range(1..))]
     pub rate: u32,
-    /// Nodes that are killed, in turn.
+    /// Number of nodes to kill, one at a time.
     #[arg(long, default_value_t = 3)]
     pub kills: usize,
-    /// The systems that are measured.
+    /// Systems to benchmark.
     #[arg(long, value_delimiter = ',', default_values_t = [Api::MareeGrpc, Api::Etcd])]
     pub systems: Vec<Api>,
-    /// Directory for data and logs, made anew.
+    /// Directory for data and logs. It is emptied before the run.
     #[arg(long, default_value = "target/watch")]
     pub dir: PathBuf,
 }
@@ -47,14 +48,14 @@ fn text(error: impl ToString) -> String {
     error.to_string()
 }
 
-/// Counts the changes of a key until it is deleted. Each has to be its next version.
+/// Counts the changes to a key until it is deleted, and checks that their versions are consecutive.
 async fn follow(mut watch: Watch, events: watch::Sender<u64>) -> Result<u64, String> {
     let mut version = 0;
     loop {
         for change in watch.changes().await.map_err(text)? {
             match change.item {
                 Some(item) if item.version == version + 1 => version += 1,
-                Some(item) => return Err(format!("version {} came after {version}", item.version)),
+                Some(item) => return Err(format!("received version {} after version {version}", item.version)),
                 None => return Ok(version),
             }
             events.send_modify(|count| *count += 1);
@@ -62,7 +63,7 @@ async fn follow(mut watch: Watch, events: watch::Sender<u64>) -> Result<u64, Str
     }
 }
 
-/// Opens watches, some at a time.
+/// Opens watches in concurrent batches.
 async fn open_all(
     client: &Client,
     ranges: impl Iterator<Item = mareedb_client::v1::KeyRange>,
@@ -81,8 +82,8 @@ async fn open_all(
     Ok(watches)
 }
 
-/// Writes the hot key again and again, and prints how long it takes until all its watches have counted the event.
-#[allow(clippy::print_stdout, reason = "its output is its purpose")]
+/// Writes the hot key repeatedly, and prints the latency until all its watches have received each event.
+#[allow(clippy::print_stdout, reason = "the benchmark prints its results")]
 async fn time_events(
     args: &Args,
     events: &watch::Sender<u64>,
@@ -99,7 +100,7 @@ async fn time_events(
     }
     took.sort();
     println!(
-        "  from a put until all {} watches have its event: p50 {:.1?}, p99 {:.1?}",
+        "  latency from a put to its event on all {} watches: p50 {:.1?}, p99 {:.1?}",
         args.hot,
         took[SAMPLES / 2],
         took[SAMPLES * 99 / 100]
@@ -107,7 +108,7 @@ async fn time_events(
     Ok(())
 }
 
-/// Writes the hot key while nodes are killed. Returns how often.
+/// Writes the hot key while nodes are killed. Returns the number of writes.
 async fn write_under_kills(cluster: &mut Cluster, client: &Client, args: &Args) -> Result<u64, String> {
     let (stop, mut writers) = (watch::Sender::new(false), JoinSet::new());
     for number in 0..WRITERS {
@@ -124,7 +125,7 @@ async fn write_under_kills(cluster: &mut Cluster, client: &Client, args: &Args) 
     }
     for _ in 0..args.kills {
         sleep(Duration::from_secs(3)).await;
-        // The one that has the watches: they move on together.
+        // Kill the node that serves the watches. They all fail over together.
         let at = cluster.nodes.iter().position(|node| node.grpc() == client.connection().endpoint());
         let node = &mut cluster.nodes[at.unwrap_or(0)];
         node.kill9().map_err(text)?;
@@ -133,30 +134,30 @@ async fn write_under_kills(cluster: &mut Cluster, client: &Client, args: &Args) 
         cluster.await_healthy(PATIENCE).await?;
     }
     stop.send_replace(true);
-    writers.join_all().await.into_iter().sum::<Result<u64, _>>().map_err(|error| format!("a write has failed: {error}"))
+    writers.join_all().await.into_iter().sum::<Result<u64, _>>().map_err(|error| format!("a write failed: {error}"))
 }
 
-/// Runs the measurement and prints its figures.
+/// Runs the benchmark and prints the results.
 ///
 /// # Errors
-/// The cluster does not start, a write fails, or an event is missing, twice or out of order.
+/// Returns an error if the cluster does not start, a write fails, or an event is missing, duplicated or out of order.
 pub async fn run(args: &Args) -> Result<(), String> {
     check_installed(&args.systems)?;
     for system in &args.systems {
         match system {
             Api::MareeGrpc => measure(args).await?,
             Api::Etcd => etcd::measure(args).await?,
-            Api::MareeRest => return Err("this is measured over gRPC".into()),
+            Api::MareeRest => return Err("this benchmark supports only gRPC; remove maree-rest from --systems".into()),
         }
     }
     Ok(())
 }
 
-#[allow(clippy::print_stdout, reason = "its output is its purpose")]
+#[allow(clippy::print_stdout, reason = "the benchmark prints its results")]
 async fn measure(args: &Args) -> Result<(), String> {
     let mut local = LocalCluster::start(3, &args.dir, "").await?;
     let cluster = &mut local.cluster;
-    let leader = &cluster.nodes[cluster.leader().await.ok_or("nobody leads")?];
+    let leader = &cluster.nodes[cluster.leader().await.ok_or("no node reports a leader")?];
     let endpoints = cluster.nodes.iter().map(|node| node.grpc()).collect();
     let client = Client::from(Connection::new(endpoints, PATIENCE).with_first(leader.grpc()));
     let memory = || Memory::sum(leader.daemon_pid("gatewayd")).pss_kib as f64 / 1024.0;
@@ -165,7 +166,7 @@ async fn measure(args: &Args) -> Result<(), String> {
         idle.spawn(follow(watch, events.clone()));
     }
     println!(
-        "Maree-DB\n  {} idle watches at one node: gatewayd has {:.0} MiB more, {:.0} in all",
+        "Maree-DB\n  {} idle watches on one node: gatewayd uses {:.0} MiB more, {:.0} MiB in total",
         args.idle,
         memory() - before,
         memory()
@@ -178,9 +179,9 @@ async fn measure(args: &Args) -> Result<(), String> {
     let written = write_under_kills(cluster, &client, args).await?;
     let (seconds, writing_ended) = (began.elapsed().as_secs_f64(), Instant::now());
     client.delete(HOT).await.map_err(text)?;
-    for got in timeout(PATIENCE, hot.join_all()).await.map_err(|_| "a watch does not come to the last event")? {
+    for got in timeout(PATIENCE, hot.join_all()).await.map_err(|_| "timed out waiting for a watch to receive the last event")? {
         if got? != written + SAMPLES as u64 {
-            return Err("a watch has not got one event for each write".into());
+            return Err("a watch did not receive exactly one event per write".into());
         }
     }
     let behind = writing_ended.elapsed();
@@ -189,12 +190,12 @@ async fn measure(args: &Args) -> Result<(), String> {
         keys().fold(client.txn(), |txn, key| txn.put(key, "v")).await.map_err(text)?;
         keys().fold(client.txn(), mareedb_client::Txn::delete).await.map_err(text)?;
     }
-    let all = timeout(PATIENCE, idle.join_all()).await.map_err(|_| "an idle watch has not got its events")?;
+    let all = timeout(PATIENCE, idle.join_all()).await.map_err(|_| "timed out waiting for an idle watch to receive its events")?;
     if let Some(wrong) = all.into_iter().find(|got| *got != Ok(1)) {
-        return Err(format!("an idle watch: {wrong:?}"));
+        return Err(format!("unexpected result from an idle watch: {wrong:?}"));
     }
     println!(
-        "  {} nodes killed, {:.0} writes/s: {} events, 0 missing, 0 twice, 0 out of order, 0 failed; the last came {behind:.1?} after its write",
+        "  {} nodes killed, {:.0} writes/s: {} events, 0 missing, 0 duplicated, 0 out of order, 0 failed; the last event arrived {behind:.1?} after its write",
         args.kills,
         written as f64 / seconds,
         *events.borrow()

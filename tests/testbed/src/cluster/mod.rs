@@ -1,7 +1,7 @@
-//! Starts `maree-db-server` nodes on loopback addresses, and ends them.
+//! Starts and stops `maree-db-server` nodes on loopback addresses.
 //!
-//! Invariant: only processes that this value started are ever signalled, by pid. Dropping it kills what still runs: the
-//! supervisors, and with them their daemons (PDEATHSIG). So does the end of this process, however it ends.
+//! Invariant: a [`Cluster`] signals only processes that it started, and only by pid. Dropping it kills the remaining
+//! supervisors, and their daemons through PDEATHSIG. They are also killed when this process exits for any reason.
 
 mod node;
 
@@ -23,42 +23,43 @@ pub type DaemonName = &'static str;
 pub const DAEMONS: [DaemonName; 3] = ["consensusd", "storaged", "gatewayd"];
 /// Port of the REST API.
 pub const REST_PORT: u16 = 8080;
-/// Port of gRPC and the peers.
+/// Port for gRPC and peer traffic.
 pub const GRPC_PORT: u16 = 7001;
 
-/// How the nodes of a cluster are configured.
+/// Configuration of a cluster's nodes.
 pub struct Options {
     /// The executable, `maree-db-server`.
     pub server: PathBuf,
     /// Directory for configurations, data and logs.
     pub dir: PathBuf,
-    /// The nodes' addresses, one for each.
+    /// The address of each node.
     pub hosts: Vec<Ipv4Addr>,
     /// Lines added to each node's configuration, for example `"[storage]\ncache_bytes = 1048576\n"`.
     pub config: String,
 }
 
-/// A node's addresses, and the command that starts it there.
+/// A node's addresses and the launcher that runs it at those addresses.
 #[derive(Clone, Debug)]
 pub struct Placement {
     /// Address for clients.
     pub host: Ipv4Addr,
     /// Address for the other nodes (`advertise_addr`).
     pub advertised: Ipv4Addr,
-    /// Address that it listens on (`listen_addr`).
+    /// Address that the node listens on (`listen_addr`).
     pub listen: Ipv4Addr,
-    /// Command in front of the server's, for example `nsenter`; it must exec the server, to keep the pid.
+    /// Prefix for the server's command line, for example `nsenter`. It must exec the server, so that the pid is
+    /// preserved.
     pub launcher: Vec<OsString>,
 }
 
 impl Placement {
-    /// On an address of this machine, for clients and nodes alike.
+    /// Returns a placement that uses one local address for both clients and peers.
     pub fn on(host: Ipv4Addr) -> Placement {
         Placement { host, advertised: host, listen: host, launcher: Vec::new() }
     }
 }
 
-/// Loopback addresses `127.a.b.1`, `.2`, ... that no other run uses while the value lives.
+/// Loopback addresses `127.a.b.1`, `.2`, ... that are reserved for this run until the value is dropped.
 pub struct Addresses {
     /// The addresses, one for each node.
     pub hosts: Vec<Ipv4Addr>,
@@ -69,10 +70,10 @@ impl Addresses {
     /// Claims `count` addresses by listening on a port of `127.a.b.254`.
     ///
     /// # Panics
-    /// All addresses that were tried are taken.
+    /// Panics if no free addresses are found.
     pub fn claim(count: u8) -> Addresses {
         for _ in 0..1_000 {
-            let (claim, [_, a, b, _]) = claim_subnet().expect("free addresses");
+            let (claim, [_, a, b, _]) = claim_subnet().expect("a loopback subnet is free");
             let hosts: Vec<_> = (1..=count).map(|n| Ipv4Addr::new(127, a, b, n)).collect();
             let free =
                 |host: &Ipv4Addr| [REST_PORT, GRPC_PORT].iter().all(|port| TcpListener::bind((*host, *port)).is_ok());
@@ -80,14 +81,15 @@ impl Addresses {
                 return Addresses { hosts, _claim: claim };
             }
         }
-        panic!("no free loopback addresses among 1,000 tried");
+        panic!("no free loopback addresses found after 1,000 attempts");
     }
 }
 
-/// Claims a subnet that no other run uses while the listener lives: `a` and `b` of the returned `[127, a, b, 254]`.
+/// Reserves a subnet until the returned listener is dropped. The subnet is identified by `a` and `b` in the returned
+/// `[127, a, b, 254]`.
 ///
 /// # Errors
-/// None of 10,000 was free.
+/// Returns an error if no free subnet is found in 10,000 attempts.
 pub fn claim_subnet() -> io::Result<(TcpListener, [u8; 4])> {
     static LAST: AtomicU32 = AtomicU32::new(0);
     let mut seed = std::process::id() ^ LAST.load(Ordering::Relaxed);
@@ -100,23 +102,23 @@ pub fn claim_subnet() -> io::Result<(TcpListener, [u8; 4])> {
             return Ok((claim, octets));
         }
     }
-    Err(io::Error::new(io::ErrorKind::AddrInUse, "no free loopback address among 10,000 tried"))
+    Err(io::Error::new(io::ErrorKind::AddrInUse, "no free loopback address found after 10,000 attempts"))
 }
 
-/// Nodes that know each other as peers.
+/// A set of nodes that are configured as each other's peers.
 pub struct Cluster {
     /// The nodes, in the order of their addresses.
     pub nodes: Vec<Node>,
 }
 
 impl Cluster {
-    /// Writes the configurations of nodes `node1`, `node2`, ... Nothing is started.
+    /// Writes the configuration files of `node1`, `node2`, ... without starting the nodes.
     pub fn prepare(options: &Options) -> io::Result<Cluster> {
         let placements: Vec<Placement> = options.hosts.iter().copied().map(Placement::on).collect();
         Cluster::prepare_at(options, &placements)
     }
 
-    /// [`Cluster::prepare`] for nodes in namespaces; [`Options::hosts`] is ignored.
+    /// Like [`Cluster::prepare`], but with explicit placements, such as network namespaces. Ignores [`Options::hosts`].
     pub fn prepare_at(options: &Options, placements: &[Placement]) -> io::Result<Cluster> {
         let mut nodes = Vec::new();
         for (at, placement) in placements.iter().enumerate() {
@@ -162,11 +164,13 @@ impl Cluster {
         Ok(Cluster { nodes })
     }
 
-    /// Lets the second node write its log with threads, the others with io_uring; `MAREEDB_TEST_IO=threads` or `io_uring` makes all alike. Only for
-    /// executables that know the setting.
+    /// Configures the second node to write its log with threads, while the others use io_uring.
+    ///
+    /// Set `MAREEDB_TEST_IO=threads` or `io_uring` to use one backend on all nodes. The server executable must support
+    /// `storage.io`.
     ///
     /// # Errors
-    /// The configurations cannot be written.
+    /// Returns an error if a configuration file cannot be written.
     pub fn mix_io(&self) -> io::Result<()> {
         let wanted = std::env::var("MAREEDB_TEST_IO").unwrap_or_default();
         for (at, node) in self.nodes.iter().enumerate() {
@@ -178,10 +182,11 @@ impl Cluster {
         Ok(())
     }
 
-    /// Lets all daemons read the data directory, where files ask the node with faults for them.
+    /// Allows all daemons to read the data directory, where tests place the files that trigger faults in a
+    /// fault-injection build.
     ///
     /// # Errors
-    /// The configurations cannot be written.
+    /// Returns an error if a configuration file cannot be written.
     pub fn allow_faults(&self) -> io::Result<()> {
         self.nodes
             .iter()
@@ -191,12 +196,12 @@ impl Cluster {
     /// Sets `cluster.bft_mode` on all nodes.
     ///
     /// # Errors
-    /// The configurations cannot be written.
+    /// Returns an error if a configuration file cannot be written.
     pub fn set_bft_mode(&self) -> io::Result<()> {
         self.nodes.iter().try_for_each(|node| node.add_setting("cluster", "bft_mode = true"))
     }
 
-    /// Starts every node that does not run.
+    /// Starts every node that is not running.
     pub fn start_all(&mut self) -> io::Result<()> {
         for node in &mut self.nodes {
             if !node.is_running() {
@@ -206,20 +211,20 @@ impl Cluster {
         Ok(())
     }
 
-    /// Waits until every running node reports verdict `healthy` with all members online.
+    /// Waits until every running node reports the verdict `healthy` with all members online.
     ///
     /// # Errors
-    /// They do not within `limit`: a node's last status, and the ends of all logs.
+    /// Returns an error after `limit`, with one node's last status and the tail of every log.
     pub async fn await_healthy(&self, limit: Duration) -> Result<(), String> {
         let members = self.nodes.len();
         self.await_status(limit, move |status| status["verdict"] == "healthy" && status["members_online"] == members)
             .await
     }
 
-    /// Waits until `accept` holds for `GET /v1/cluster` of every running node.
+    /// Waits until `accept` holds for `GET /v1/cluster` on every running node.
     ///
     /// # Errors
-    /// It does not within `limit`: a node's last status, and the ends of all logs.
+    /// Returns an error after `limit`, with one node's last status and the tail of every log.
     pub async fn await_status(&self, limit: Duration, accept: impl Fn(&Value) -> bool) -> Result<(), String> {
         let end = Instant::now() + limit;
         loop {
@@ -235,15 +240,15 @@ impl Cluster {
                 None => return Ok(()),
                 Some(problem) if Instant::now() >= end => {
                     let logs: Vec<String> = self.nodes.iter().map(Node::log_tail).collect();
-                    return Err(format!("not reached within {limit:?}: {problem}\n{}", logs.join("\n")));
+                    return Err(format!("the cluster did not reach the expected status within {limit:?}: {problem}\n{}", logs.join("\n")));
                 }
-                // Polled, as an operator would: a node sends no event to wait for.
+                // Poll as an operator would, because nodes send no notification.
                 Some(_) => tokio::time::sleep(Duration::from_millis(50)).await,
             }
         }
     }
 
-    /// Index of the node that leads the meta group, from the first node that knows one.
+    /// Returns the index of the meta group's leader, according to the first node that reports one.
     pub async fn leader(&self) -> Option<usize> {
         for node in self.nodes.iter().filter(|node| node.child.is_some()) {
             if let Ok(status) = node.get_json("/v1/cluster").await
@@ -256,7 +261,7 @@ impl Cluster {
         None
     }
 
-    /// Stops all nodes gracefully, all at once, waiting at most `limit` for each.
+    /// Stops all nodes gracefully and concurrently, waiting at most `limit` for each.
     pub fn stop_all(&mut self, limit: Duration) -> io::Result<()> {
         for node in &self.nodes {
             node.signal(Signal::SIGTERM);

@@ -1,4 +1,4 @@
-//! One node: starts, signals and queries it.
+//! Starts, signals and queries a single node.
 
 use super::{GRPC_PORT, Placement, REST_PORT};
 use crate::http::Client;
@@ -14,9 +14,9 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
-/// A node, whether it runs or not.
+/// A node, which may be running or stopped.
 pub struct Node {
-    /// Its `node_id`, for example `node1`.
+    /// The `node_id` setting, for example `node1`.
     pub name: String,
     /// Address for clients.
     pub host: Ipv4Addr,
@@ -26,19 +26,19 @@ pub struct Node {
     pub config: PathBuf,
     /// Data directory.
     pub data: PathBuf,
-    /// File to which its standard output and error output are appended.
+    /// File to which the node's stdout and stderr are appended.
     pub log: PathBuf,
     pub(super) server: PathBuf,
     pub(super) launcher: Vec<OsString>,
-    /// The supervisor; `None` before the start, and once its end was seen.
+    /// The supervisor process, or `None` if it has not been started or has been reaped.
     pub(super) child: Option<Child>,
 }
 
 impl Node {
-    /// A node on a copy of this one's data, isolated in a network namespace. Needs root.
+    /// Prepares a node that runs on a copy of this node's data, in an isolated network namespace. Requires root.
     ///
     /// # Errors
-    /// Its configuration cannot be written beside the data.
+    /// Returns an error if the configuration file cannot be written next to `data`.
     pub fn isolated_copy(&self, data: &Path) -> io::Result<Node> {
         let config = data.with_extension("toml");
         let text = fs::read_to_string(&self.config)?;
@@ -48,7 +48,7 @@ impl Node {
             let own = matches!(name, "listen_addr" | "advertise_addr");
             own.then(|| format!("ip addr add {address}/32 dev lo;"))
         });
-        // An address that is there already is no fault.
+        // The script ignores the error from adding an address that already exists.
         let own: String = own.collect();
         let script = format!("ip link set lo up; {own} exec \"$0\" \"$@\"");
         let launcher = ["unshare", "-n", "sh", "-c"].map(OsString::from);
@@ -65,10 +65,10 @@ impl Node {
         })
     }
 
-    /// Adds a line to a section of its configuration, for the next start.
+    /// Adds a line to a section of the node's configuration. It takes effect at the next start.
     ///
     /// # Errors
-    /// The file cannot be read or written.
+    /// Returns an error if the configuration file cannot be read or written.
     pub fn add_setting(&self, section: &str, line: &str) -> io::Result<()> {
         let text = fs::read_to_string(&self.config)?;
         let head = format!("[{section}]\n");
@@ -79,10 +79,10 @@ impl Node {
         fs::write(&self.config, text)
     }
 
-    /// Sets the hosts of `cluster.peers`.
+    /// Sets `cluster.peers` to the given hosts.
     ///
     /// # Errors
-    /// The file cannot be read or written.
+    /// Returns an error if the configuration file cannot be read or written.
     pub fn set_peers(&self, hosts: &[Ipv4Addr]) -> io::Result<()> {
         let text = fs::read_to_string(&self.config)?;
         let peers: Vec<String> = hosts.iter().map(|host| format!("\"{host}:{GRPC_PORT}\"")).collect();
@@ -93,10 +93,10 @@ impl Node {
         fs::write(&self.config, lines.collect::<String>())
     }
 
-    /// Lets it run elsewhere from the next start on: its own configuration names the new addresses.
+    /// Moves the node to new addresses, effective at its next start. Only its own configuration is updated.
     ///
     /// # Errors
-    /// The file cannot be read or written.
+    /// Returns an error if the configuration file cannot be read or written.
     pub fn move_to(&mut self, to: &Placement) -> io::Result<()> {
         let text = fs::read_to_string(&self.config)?;
         let lines = text.lines().map(|line| match line.split_once(" = ") {
@@ -110,7 +110,7 @@ impl Node {
         crate::tls::prepare(self, &self.server)
     }
 
-    /// A command that runs where this node does, for example in its network namespace.
+    /// Returns a command that runs in the node's environment, for example its network namespace.
     pub fn command(&self, program: &Path) -> Command {
         let Some((launcher, arguments)) = self.launcher.split_first() else {
             return Command::new(program);
@@ -120,7 +120,7 @@ impl Node {
         command
     }
 
-    /// Starts the supervisor; its error output is appended to [`Node::log`].
+    /// Starts the supervisor and appends its output to [`Node::log`].
     pub fn start(&mut self) -> io::Result<()> {
         let log = File::options().create(true).append(true).open(&self.log)?;
         let mut command = self.command(&self.server);
@@ -134,7 +134,7 @@ impl Node {
         self.server = server;
     }
 
-    /// Whether the supervisor runs.
+    /// Returns whether the supervisor is running.
     pub fn is_running(&mut self) -> bool {
         match self.child.as_mut().map(Child::try_wait) {
             Some(Ok(None)) => true,
@@ -146,35 +146,35 @@ impl Node {
         }
     }
 
-    /// Pid of the supervisor; `None`: it was not started, or its end was seen.
+    /// Returns the supervisor's pid, or `None` if it has not been started or has been reaped.
     pub fn pid(&self) -> Option<u32> {
         self.child.as_ref().map(Child::id)
     }
 
-    /// Address of the REST API.
+    /// Returns the address of the REST API.
     pub fn rest(&self) -> SocketAddr {
         SocketAddr::from((self.host, REST_PORT))
     }
 
-    /// `ip:port` of gRPC.
+    /// Returns the `ip:port` of the gRPC API.
     pub fn grpc(&self) -> String {
         format!("{}:{GRPC_PORT}", self.host)
     }
 
-    /// `ip:port` for the other nodes, by which it is added.
+    /// Returns the `ip:port` that peers connect to, which is also used to add the node to a cluster.
     pub fn peer_addr(&self) -> String {
         format!("{}:{GRPC_PORT}", self.advertised)
     }
 
-    /// A new client of its REST API.
+    /// Returns a new client for the node's REST API.
     pub fn client(&self) -> Client {
         Client::new(self.rest())
     }
 
-    /// `GET path` as JSON.
+    /// Sends `GET path` and parses the response as JSON.
     ///
     /// # Errors
-    /// No connection, no answer within five seconds, or another status than 200.
+    /// Returns an error if the connection fails, no response arrives within five seconds, or the status is not 200.
     pub async fn get_json(&self, path: &str) -> Result<Value, String> {
         let response = self.client().get(path).await.map_err(|error| error.to_string())?;
         if response.status == 200 {
@@ -184,22 +184,22 @@ impl Node {
         }
     }
 
-    /// Pid of a daemon: the child of the supervisor with that `comm`.
+    /// Returns the pid of the supervisor's child whose `comm` is `daemon`.
     pub fn daemon_pid(&self, daemon: &str) -> Option<u32> {
         child_named(self.pid()?, daemon)
     }
 
-    /// Sends a signal to a daemon and returns its pid; `None` when it does not run at this moment.
+    /// Sends a signal to a daemon. Returns its pid, or `None` if it is not running.
     pub fn signal_daemon(&self, daemon: &str, signal: Signal) -> Option<u32> {
         let pid = self.daemon_pid(daemon)?;
         kill(to_pid(pid), signal).ok()?;
         Some(pid)
     }
 
-    /// Waits until a daemon runs under another pid than `old`.
+    /// Waits until a daemon is running with a pid other than `old`.
     ///
     /// # Errors
-    /// None does within `limit`.
+    /// Returns an error if the daemon does not restart within `limit`.
     pub async fn await_restart(&self, daemon: &str, old: u32, limit: Duration) -> Result<u32, String> {
         let end = Instant::now() + limit;
         loop {
@@ -217,24 +217,25 @@ impl Node {
         }
     }
 
-    /// Sends a signal to the supervisor, if it runs.
+    /// Sends a signal to the supervisor, if it is running.
     pub fn signal(&self, signal: Signal) {
         if let Some(pid) = self.pid() {
-            // It may have ended by itself: then nothing is to be signalled.
+            // The supervisor may have exited already.
             let _ = kill(to_pid(pid), signal);
         }
     }
 
-    /// Kills the supervisor, and by that the node.
+    /// Sends SIGKILL to the supervisor, which kills the whole node.
     pub fn kill9(&mut self) -> io::Result<()> {
         self.signal(Signal::SIGKILL);
         self.await_exit(Duration::from_secs(5)).map(drop)
     }
 
-    /// Waits for the supervisor's exit code; `None`: a signal ended it, or it did not run.
+    /// Waits for the supervisor to exit. Returns its exit code, or `None` if it was killed by a signal or was not
+    /// running.
     ///
     /// # Errors
-    /// It still ran after `limit`.
+    /// Returns an error if it is still running after `limit`.
     pub fn await_exit(&mut self, limit: Duration) -> io::Result<Option<i32>> {
         let Some(child) = self.child.as_mut() else {
             return Ok(None);
@@ -248,14 +249,14 @@ impl Node {
             if Instant::now() >= end {
                 return Err(io::Error::new(
                     io::ErrorKind::TimedOut,
-                    format!("{} still runs after {limit:?}", self.name),
+                    format!("{} is still running after {limit:?}", self.name),
                 ));
             }
             std::thread::sleep(Duration::from_millis(5));
         }
     }
 
-    /// The last 30 lines of its log.
+    /// Returns the last 30 lines of the node's log.
     pub fn log_tail(&self) -> String {
         let text = fs::read_to_string(&self.log).unwrap_or_default();
         let lines: Vec<&str> = text.lines().collect();
@@ -273,13 +274,13 @@ impl Drop for Node {
     }
 }
 
-/// The child of `parent` whose `comm` is `name`; zombies do not count.
+/// Returns the child of `parent` whose `comm` is `name`, ignoring zombies.
 fn child_named(parent: u32, name: &str) -> Option<u32> {
     for process in fs::read_dir("/proc").ok()?.flatten() {
         let Some(pid) = process.file_name().to_str().and_then(|pid| pid.parse().ok()) else {
             continue;
         };
-        // pid (comm) state ppid ...; a process may end while it is looked at.
+        // The format is `pid (comm) state ppid ...`. A process may exit during the scan.
         let stat = fs::read_to_string(process.path().join("stat")).unwrap_or_default();
         let Some((head, tail)) = stat.rsplit_once(") ") else {
             continue;

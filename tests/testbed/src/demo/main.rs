@@ -1,4 +1,4 @@
-//! `./demo`: starts three real nodes on this machine, uses them, and kills their daemons under load.
+//! `./demo`: starts three local nodes, writes and reads keys, and kills daemons under load.
 
 mod ports;
 
@@ -17,23 +17,24 @@ use std::time::{Duration, Instant};
 /// Default of `--base`.
 const BASE: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 0);
 
-/// Three nodes on this machine: used, hurt, and used again.
+/// Start a local three-node cluster, write and read keys, and show how it recovers from killed daemons.
 #[derive(Debug, Parser)]
 #[command(name = "./demo", version)]
 struct Args {
-    /// The nodes listen on the three addresses that follow this one.
+    /// Base address. The nodes listen on the next three addresses.
     #[arg(long, default_value_t = BASE)]
     base: Ipv4Addr,
-    /// End when everything was shown, instead of staying up until Ctrl-C.
+    /// Exit after the last step instead of running until Ctrl-C.
     #[arg(long)]
     exit: bool,
-    /// Directory for configurations, data and logs, made anew; target/demo, or with another base target/demo-BASE.
+    /// Directory for configuration, data and logs. It is emptied before the run. Defaults to target/demo, or
+    /// target/demo-BASE with a different --base.
     #[arg(long)]
     dir: Option<PathBuf>,
-    /// Build the executables of the nodes first.
+    /// Build the server and CLI executables first.
     #[arg(long, hide = true)]
     build: bool,
-    /// Writes a second while daemons are killed.
+    /// Writes per second while daemons are killed.
     #[arg(long, default_value_t = 100, value_parser = clap::value_parser!(u32).range(1..))]
     rate: u32,
 }
@@ -49,14 +50,15 @@ async fn main() -> ExitCode {
     }
 }
 
-/// Runs the demo; prints to standard output. The error is what went wrong, with the way out; every node that was started is stopped.
-#[allow(clippy::print_stdout, reason = "its output is its purpose")]
+/// Runs the demo and prints its progress to stdout. Errors describe the problem and its remedy. All started nodes are
+/// stopped before this returns.
+#[allow(clippy::print_stdout, reason = "the demo prints its progress")]
 async fn run(args: &Args) -> Result<(), String> {
     let hosts = hosts(args.base)?;
     if args.build {
         build_executables()?;
     }
-    step("Looking for free ports");
+    step("Checking that the ports are free");
     let problems = ports::problems(&hosts, &[REST_PORT, GRPC_PORT]);
     if !problems.is_empty() {
         return Err(problems.join("\n       "));
@@ -65,13 +67,13 @@ async fn run(args: &Args) -> Result<(), String> {
 
     let server = sibling_executable("maree-db-server").map_err(|error| error.to_string())?;
     let cli = sibling_executable("maree-db-cli").map_err(|error| error.to_string())?;
-    // After the check of ports: running nodes may have their data there.
+    // Empty the directory only after the port check, because running nodes may still have their data in it.
     let run_dir = lock_and_empty(&directory(args))?;
     step("Starting three nodes");
     let began = Instant::now();
     let mut cluster =
         Cluster::prepare(&Options { server, dir: run_dir.path().to_owned(), hosts, config: String::new() })
-            .map_err(|error| format!("cannot write the configurations: {error}"))?;
+            .map_err(|error| format!("cannot write the configuration files: {error}"))?;
     cluster.start_all().map_err(|error| format!("cannot start a node: {error}"))?;
     for node in &cluster.nodes {
         println!(
@@ -88,19 +90,19 @@ async fn run(args: &Args) -> Result<(), String> {
         () = &mut interruption => Err("interrupted".into()),
     };
     if outcome.is_ok() && !args.exit {
-        println!("\nThe cluster stays up. Ctrl-C stops it. Try:");
+        println!("\nThe cluster keeps running until you press Ctrl-C. In another terminal, try:");
         println!("  curl http://{}/v1/cluster", cluster.nodes[0].rest());
         println!("  {} --endpoint {} cluster status", cli.display(), cluster.nodes[0].grpc());
-        println!("  a browser: http://{}/cluster", cluster.nodes[0].rest());
+        println!("Or open the web console at http://{}/cluster", cluster.nodes[0].rest());
         interruption.await;
     }
-    print_line("\n== Stopping");
+    print_line("\n== Stopping the cluster");
     cluster.stop_all(Duration::from_secs(20)).map_err(|error| error.to_string())?;
     print_line(&format!("  all nodes stopped; logs and data are under {}", run_dir.path().display()));
     outcome
 }
 
-/// Prints a line; errors are ignored, since the nodes have to be stopped even if the terminal is gone.
+/// Prints a line and ignores errors, because the nodes must be stopped even if the terminal has closed.
 fn print_line(line: &str) {
     let _ = writeln!(std::io::stdout(), "{line}");
 }
@@ -108,12 +110,13 @@ fn print_line(line: &str) {
 fn hosts(base: Ipv4Addr) -> Result<Vec<Ipv4Addr>, String> {
     let [a, b, c, last] = base.octets();
     if a != 127 || last > 251 {
-        return Err(format!("--base {base}: an address 127.x.y.0 to 127.x.y.251 is needed"));
+        return Err(format!("invalid --base {base}: use a loopback address from 127.x.y.0 to 127.x.y.251"));
     }
     Ok((1..=3).map(|n| Ipv4Addr::new(a, b, c, last + n)).collect())
 }
 
-/// Directory for data and logs; demos that run at once have different bases.
+/// Returns the directory for data and logs. The default depends on the base address, so concurrent demos do not share
+/// it.
 fn directory(args: &Args) -> PathBuf {
     match &args.dir {
         Some(dir) => dir.clone(),
@@ -122,15 +125,15 @@ fn directory(args: &Args) -> PathBuf {
     }
 }
 
-#[allow(clippy::print_stdout, reason = "its output is its purpose")]
+#[allow(clippy::print_stdout, reason = "the demo prints its progress")]
 fn step(title: &str) {
     println!("\n== {title}");
 }
 
-#[allow(clippy::print_stdout, reason = "its output is its purpose")]
+#[allow(clippy::print_stdout, reason = "the demo prints its progress")]
 async fn run_steps(args: &Args, cluster: &Cluster, cli: &std::path::Path, began: Instant) -> Result<(), String> {
     cluster.await_healthy(Duration::from_secs(60)).await?;
-    println!("  one cluster after {} ms", began.elapsed().as_millis());
+    println!("  the nodes formed a healthy cluster in {} ms", began.elapsed().as_millis());
 
     step("maree-db-cli cluster status");
     let status = Command::new(cli)
@@ -142,30 +145,30 @@ async fn run_steps(args: &Args, cluster: &Cluster, cli: &std::path::Path, began:
     }
     if !status.status.success() {
         return Err(format!(
-            "cluster status ended with {}: {}",
+            "`maree-db-cli cluster status` failed with {}: {}",
             status.status,
             String::from_utf8_lossy(&status.stderr)
         ));
     }
 
-    step("Writes and reads, through any node");
+    step("Writing through one node and reading through another");
     for (at, (key, value)) in [("greeting", "hello"), ("ship", "maree"), ("port", "7001")].into_iter().enumerate() {
         let (writer, reader) = (&cluster.nodes[at], &cluster.nodes[(at + 1) % 3]);
         println!("  curl -X PUT http://{}/v1/kv/{key} --data {value}", writer.rest());
         let answer = writer.client().put(key, value.as_bytes()).await.map_err(|error| error.to_string())?;
         println!("    {} {}", answer.status, String::from_utf8_lossy(&answer.body).trim_end());
         if answer.status != 200 {
-            return Err(format!("the write of {key} failed"));
+            return Err(format!("writing the key {key} failed"));
         }
         println!("  curl http://{}/v1/kv/{key}", reader.rest());
         let answer = reader.client().get(&format!("/v1/kv/{key}")).await.map_err(|error| error.to_string())?;
         println!("    {} {}", answer.status, String::from_utf8_lossy(&answer.body).trim_end());
         if answer.body != value.as_bytes() {
-            return Err(format!("{key} reads back differently"));
+            return Err(format!("reading the key {key} did not return the value that was written"));
         }
     }
 
-    step(&format!("kill -9 of each of the leader's daemons, under {} writes/s from clients of all nodes", args.rate));
+    step(&format!("Killing each of the leader's daemons (kill -9) while clients send {} writes/s across all nodes", args.rate));
     let (rounds, verdict, acknowledged, failures) = kill_daemons(args, cluster).await?;
     print!("{}", table(&rounds));
     println!(
@@ -185,7 +188,8 @@ async fn run_steps(args: &Args, cluster: &Cluster, cli: &std::path::Path, began:
     }
 }
 
-/// Kills each daemon of the leader under load: rounds, check of the writes, number of acknowledged ones, errors.
+/// Kills each of the leader's daemons under load. Returns the rounds, the verification result, the number of
+/// acknowledged writes and the request errors.
 async fn kill_daemons(args: &Args, cluster: &Cluster) -> Result<(Vec<Round>, Verdict, u64, Vec<String>), String> {
     let load = Load::start(Plan {
         targets: cluster.nodes.iter().map(|node| node.rest()).collect(),

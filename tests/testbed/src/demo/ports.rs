@@ -1,10 +1,10 @@
-//! Checks before the demo starts whether its ports are free.
+//! Checks that the demo's ports are free before it starts.
 
 use std::fs;
 use std::io::{Error, ErrorKind};
 use std::net::{Ipv4Addr, SocketAddrV4, TcpListener};
 
-/// What keeps nodes from listening on these addresses, with remedies.
+/// Returns an error message, with a remedy where one is known, for each address that cannot be bound.
 pub fn problems(hosts: &[Ipv4Addr], ports: &[u16]) -> Vec<String> {
     let mut problems = Vec::new();
     for host in hosts {
@@ -18,23 +18,23 @@ pub fn problems(hosts: &[Ipv4Addr], ports: &[u16]) -> Vec<String> {
     problems
 }
 
-/// Why nothing can listen on an address, and the remedy.
+/// Describes why an address cannot be bound and how to fix it.
 fn bind_problem(addr: SocketAddrV4, error: &Error) -> String {
     match error.kind() {
         ErrorKind::AddrInUse => {
             let owner = port_owner(addr).unwrap_or_else(|| error.to_string());
             format!(
-                "{addr} is taken ({owner}): stop that process, or move the demo with --base, for example --base 127.0.77.0"
+                "{addr} is already in use ({owner}); stop that process, or run the demo on other addresses, for example with --base 127.0.77.0"
             )
         }
         ErrorKind::AddrNotAvailable => format!(
-            "{addr} is no address of this machine ({error}): is the loopback interface up? `ip link set lo up` as root"
+            "{addr} is not available on this machine ({error}); if the loopback interface is down, run `ip link set lo up` as root"
         ),
-        _ => format!("nothing can listen on {addr}: {error}"),
+        _ => format!("cannot listen on {addr}: {error}"),
     }
 }
 
-/// The process that listens on an address, as text, from /proc.
+/// Describes the process that listens on `addr`, using /proc.
 fn port_owner(addr: SocketAddrV4) -> Option<String> {
     let inode = ["/proc/net/tcp", "/proc/net/tcp6"]
         .iter()
@@ -58,9 +58,9 @@ fn port_owner(addr: SocketAddrV4) -> Option<String> {
     None
 }
 
-/// Inode of the socket that listens on `addr`, or on all addresses, in a table of /proc/net.
+/// Searches a /proc/net table for a socket that listens on `addr` or the wildcard address, and returns its inode.
 fn listener_inode(table: &str, addr: SocketAddrV4) -> Option<String> {
-    // The kernel prints an address as words of four bytes, each as the machine reads it.
+    // The kernel prints addresses as 32-bit words in native byte order.
     let word = |bytes: [u8; 4]| format!("{:08X}", u32::from_ne_bytes(bytes));
     let (zero, mapped) = (word([0; 4]), word([0, 0, 0xff, 0xff]));
     let host = word(addr.ip().octets());
@@ -112,6 +112,6 @@ mod tests {
     fn an_address_that_the_machine_lacks_is_not_called_taken() {
         let addr = SocketAddrV4::new(Ipv4Addr::LOCALHOST, 1);
         let text = bind_problem(addr, &Error::from(ErrorKind::AddrNotAvailable));
-        assert!(!text.contains("taken") && text.contains("lo up"), "{text}");
+        assert!(!text.contains("in use") && text.contains("lo up"), "{text}");
     }
 }

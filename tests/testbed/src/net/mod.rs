@@ -1,11 +1,14 @@
-//! A network namespace for each node, with a link to this machine for clients, and one to a switch in this process for the other nodes.
+//! Runs each node in a network namespace with two links: one to the host for clients, and one to an in-process switch
+//! for peers.
 //!
-//! The switch can drop, delay or reset packets between nodes, in each direction, without a firewall or a queueing discipline that the kernel may
-//! lack. Retransmissions, refusals and timeouts are those of the kernel's TCP.
+//! The switch can drop or delay packets and reset connections, separately for each direction. It needs no firewall or
+//! queueing discipline, which the kernel may not support. Retransmissions, refused connections and timeouts come from
+//! the kernel's real TCP stack.
 //!
-//! Invariant: dropping a [`Network`] deletes its namespaces; the next one deletes those of killed processes.
+//! Invariant: dropping a [`Network`] deletes its namespaces. Creating one deletes any namespaces that killed runs left
+//! behind.
 //!
-//! Non-goal: faults between clients and nodes.
+//! Faults between clients and nodes are out of scope.
 
 mod namespace;
 mod packet;
@@ -22,12 +25,12 @@ use std::io;
 use std::net::{Ipv4Addr, TcpListener};
 use std::path::PathBuf;
 
-/// Subnet of the nodes among each other, the same in every cluster.
+/// Subnet for peer traffic, which is the same in every cluster.
 const PEER_SUBNET: [u8; 3] = [172, 31, 77];
 
 /// The namespaces of a cluster's nodes, and the switch between them.
 pub struct Network {
-    /// Forwards packets between the nodes, and has their faults.
+    /// The switch that forwards packets between nodes and injects link faults.
     pub switch: Switch,
     placements: Vec<Placement>,
     _namespaces: Vec<Namespace>,
@@ -35,15 +38,15 @@ pub struct Network {
 }
 
 impl Network {
-    /// Whether this process can create one: it needs root, `/dev/net/tun`, `ip` and `nsenter`.
+    /// Returns whether this process can create a [`Network`], which requires root, `/dev/net/tun`, `ip` and `nsenter`.
     pub fn is_available() -> bool {
         nix::unistd::geteuid().is_root() && PathBuf::from("/dev/net/tun").exists() && namespace::tools_exist()
     }
 
-    /// Creates the namespaces of `count` nodes (at most 60) and connects them.
+    /// Creates and connects the namespaces of `count` nodes (at most 60).
     ///
     /// # Errors
-    /// A permission or a tool is missing; the message names the command.
+    /// Returns an error if permission is denied or a tool is missing. If a command fails, the message names it.
     pub fn new(count: u8) -> io::Result<Network> {
         namespace::remove_stale();
         let (claim, [_, a, b, _]) = crate::cluster::claim_subnet()?;
@@ -52,7 +55,7 @@ impl Network {
         let mut tuns = Vec::new();
         for at in 0..count {
             let peer = Ipv4Addr::new(PEER_SUBNET[0], PEER_SUBNET[1], PEER_SUBNET[2], at + 1);
-            // A /30 net: its own address, this machine's, the node's, broadcast.
+            // Each /30 subnet holds the network, host, node and broadcast addresses, in that order.
             let client = [1, 2].map(|end| Ipv4Addr::new(10, a, b, at * 4 + end));
             let namespace = Namespace::new(at, client)?;
             tuns.push((peer, tun::open(&namespace, peer)?));
@@ -67,7 +70,7 @@ impl Network {
         Ok(Network { switch: Switch::start(tuns)?, placements, _namespaces: namespaces, _claim: claim })
     }
 
-    /// Where the nodes run, for [`crate::cluster::Cluster::prepare_at`].
+    /// Returns the node placements for [`crate::cluster::Cluster::prepare_at`].
     pub fn placements(&self) -> &[Placement] {
         &self.placements
     }

@@ -1,4 +1,4 @@
-//! A node's network namespace, and its link to this machine.
+//! A node's network namespace and its link to the host.
 
 use std::ffi::OsString;
 use std::fs;
@@ -8,7 +8,7 @@ use std::path::PathBuf;
 use std::process::{Command, Stdio};
 use std::sync::atomic::{AtomicU32, Ordering};
 
-/// Prefix of every name; the pid of this process and a number follow.
+/// Prefix of every namespace and link name. It is followed by this process's pid and a counter.
 const PREFIX: &str = "mdb";
 
 pub(super) struct Namespace {
@@ -16,7 +16,7 @@ pub(super) struct Namespace {
 }
 
 impl Namespace {
-    /// With a link to this machine. `ends`: its addresses, this machine's and the node's, in a /30 net.
+    /// Creates a namespace with a link to the host. `ends` holds the host's and the node's address in a /30 subnet.
     pub(super) fn new(at: u8, ends: [Ipv4Addr; 2]) -> io::Result<Namespace> {
         let (namespace, link) = Namespace::linked("clients", ends[1], 30)
             .map_err(|error| io::Error::new(error.kind(), format!("node {}: {error}", at + 1)))?;
@@ -25,7 +25,8 @@ impl Namespace {
         Ok(namespace)
     }
 
-    /// With an interface of this name and address, and the name of the link's end on this machine.
+    /// Creates a namespace with a veth interface of the given name and address. Also returns the name of the host-side
+    /// interface.
     pub(super) fn linked(interface: &str, address: Ipv4Addr, prefix: u8) -> io::Result<(Namespace, String)> {
         let number = next_number();
         let name = format!("{PREFIX}-{}-{number}", std::process::id());
@@ -41,7 +42,7 @@ impl Namespace {
         Ok((namespace, link))
     }
 
-    /// The file with which `setns` and `nsenter` enter it.
+    /// Returns the namespace file for `setns` and `nsenter`.
     pub(super) fn path(&self) -> PathBuf {
         PathBuf::from("/run/netns").join(&self.name)
     }
@@ -51,7 +52,7 @@ impl Namespace {
         ip(&[&["-n", &self.name], arguments].concat())
     }
 
-    /// Prefix for a command that is to run in the namespace; the pid stays the same.
+    /// Returns a command prefix that runs a command in the namespace, preserving the pid.
     pub(super) fn launcher(&self) -> Vec<OsString> {
         let mut net = OsString::from("--net=");
         net.push(self.path());
@@ -61,7 +62,7 @@ impl Namespace {
 
 impl Drop for Namespace {
     fn drop(&mut self) {
-        // Processes that are still in it keep it until they end.
+        // Processes that are still in the namespace keep it alive until they exit.
         let _ = ip(&["netns", "del", &self.name]);
     }
 }
@@ -71,12 +72,12 @@ fn next_number() -> u32 {
     MADE.fetch_add(1, Ordering::Relaxed)
 }
 
-/// Name of an interface on this machine: 15 letters at most.
+/// Returns the name of a host-side interface, which must not exceed 15 characters.
 fn link_name(kind: char, number: u32) -> String {
     format!("{PREFIX}{}{kind}{number}", std::process::id())
 }
 
-/// A switch of this machine's kernel.
+/// A Linux bridge on the host.
 pub(super) struct Bridge(pub(super) String);
 
 impl Bridge {
@@ -94,7 +95,7 @@ impl Drop for Bridge {
     }
 }
 
-/// Deletes the bridges of processes that have ended.
+/// Deletes bridges whose creating process has exited.
 fn remove_stale_bridges() {
     for entry in fs::read_dir("/sys/class/net").into_iter().flatten().flatten() {
         let name = entry.file_name();
@@ -110,7 +111,7 @@ fn remove_stale_bridges() {
     }
 }
 
-/// Deletes the namespaces and bridges of processes that have ended.
+/// Deletes namespaces and bridges whose creating process has exited.
 pub(super) fn remove_stale() {
     remove_stale_bridges();
     for entry in fs::read_dir("/run/netns").into_iter().flatten().flatten() {
@@ -139,7 +140,7 @@ pub(super) fn tools_exist() -> bool {
     })
 }
 
-/// Runs `ip` on this machine.
+/// Runs `ip` in the host's namespace.
 pub(super) fn ip(arguments: &[&str]) -> io::Result<()> {
     let done = Command::new("ip").args(arguments).stdin(Stdio::null()).output()?;
     if done.status.success() {

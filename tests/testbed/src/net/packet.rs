@@ -1,4 +1,4 @@
-//! The part of IPv4 and TCP that the switch needs: addresses, and segments that reset or refuse a connection.
+//! The subset of IPv4 and TCP that the switch needs to read addresses and to reset or refuse connections.
 
 use std::net::Ipv4Addr;
 
@@ -7,35 +7,36 @@ const SYN: u8 = 0x02;
 const RST: u8 = 0x04;
 const ACK: u8 = 0x10;
 const HEADERS: usize = 40;
-/// Ports of clients begin here; servers listen below.
+/// Start of the ephemeral port range. Servers listen on lower ports.
 const EPHEMERAL_PORTS_FROM: u16 = 32_768;
 
-/// Source and destination of a whole IPv4 packet; `None` for anything else.
+/// Returns the source and destination of an IPv4 packet, or `None` for any other input.
 pub(super) fn addresses(packet: &[u8]) -> Option<(Ipv4Addr, Ipv4Addr)> {
     let header: &[u8; 20] = packet.first_chunk()?;
     let at = |from: usize| Ipv4Addr::new(header[from], header[from + 1], header[from + 2], header[from + 3]);
     (header[0] >> 4 == 4).then(|| (at(12), at(16)))
 }
 
-/// The TCP header of a packet.
+/// Returns the TCP header of a packet.
 fn tcp(packet: &[u8]) -> Option<&[u8; 20]> {
     addresses(packet)?;
     let words = usize::from(packet[0] & 0x0f);
     (packet[9] == TCP).then(|| packet.get(words * 4..)?.first_chunk())?
 }
 
-/// Whether it is the SYN that opens a connection.
+/// Returns whether the packet is the SYN that opens a connection.
 pub(super) fn is_syn(packet: &[u8]) -> bool {
     tcp(packet).is_some_and(|tcp| tcp[13] & (SYN | ACK) == SYN)
 }
 
-/// Whether its sender has opened the connection that it belongs to.
+/// Returns whether the packet's sender initiated the connection.
 pub(super) fn is_from_initiator(packet: &[u8]) -> bool {
     let to = |tcp: &[u8; 20]| u16::from_be_bytes([tcp[2], tcp[3]]);
     tcp(packet).is_some_and(|tcp| to(tcp) < EPHEMERAL_PORTS_FROM)
 }
 
-/// RST segments for both ends of a packet's established connection, each as if from the other one.
+/// Builds RST segments for both ends of the packet's established connection. Each appears to come from the opposite
+/// end.
 pub(super) fn reset_segments(packet: &[u8]) -> Option<[Vec<u8>; 2]> {
     let tcp = tcp(packet)?;
     if tcp[13] & (SYN | RST) != 0 || tcp[13] & ACK == 0 {
@@ -52,7 +53,7 @@ pub(super) fn reset_segments(packet: &[u8]) -> Option<[Vec<u8>; 2]> {
     ])
 }
 
-/// The RST with which a closed port answers a SYN; `None` for other packets.
+/// Builds the RST that a closed port sends in response to a SYN. Returns `None` for other packets.
 pub(super) fn refusal(packet: &[u8]) -> Option<Vec<u8>> {
     if !is_syn(packet) {
         return None;
@@ -86,7 +87,7 @@ fn reset(source: Ipv4Addr, destination: Ipv4Addr, ports: [u8; 4], seq: &[u8], ac
     packet
 }
 
-/// The checksum of RFC 1071 over parts of even length.
+/// Computes the RFC 1071 checksum over parts of even length.
 fn checksum(parts: &[&[u8]]) -> u16 {
     let mut sum: u32 = parts
         .iter()
@@ -119,7 +120,7 @@ mod tests {
         assert_eq!(addresses(&back), Some((b, a)));
         assert_eq!(&back[20..24], &[3, 4, 1, 2]);
         assert_eq!(&back[24..28], &[0, 0, 0, 9]);
-        // The sum over a part that holds its own checksum is zero.
+        // The checksum of data that includes its own checksum is zero.
         assert_eq!(checksum(&[&forth[..20]]), 0);
     }
 

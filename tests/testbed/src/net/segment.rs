@@ -1,4 +1,5 @@
-//! Hosts on one Ethernet segment, as machines in one room: each has a name, one interface and one address, and multicast reaches all.
+//! Simulates hosts on one Ethernet segment. Each has a hostname, one interface and one address, and multicast reaches
+//! all of them.
 
 use super::namespace::{self, Bridge, Namespace, ip};
 use crate::cluster::Placement;
@@ -12,25 +13,27 @@ const INTERFACE: &str = "eth0";
 
 struct Host {
     placement: Placement,
-    /// The end of its link that is on this machine.
+    /// Name of the link's interface on the test machine.
     link: String,
     namespace: Namespace,
 }
 
-/// The hosts, and the two halves that their segment can be cut into. This machine is on the first one, so that it can ask them.
+/// An Ethernet segment that can be split into two halves. The test machine is attached to the first half, so that it
+/// can query the hosts.
 pub struct Segment {
     hosts: Vec<Host>,
     halves: [Bridge; 2],
-    /// Three octets of all addresses.
+    /// The first three octets of every address.
     subnet: [u8; 3],
     _claim: TcpListener,
 }
 
 impl Segment {
-    /// Hosts `host1`, `host2` and so on, with the addresses 1, 2 and so on. Needs what [`super::Network`] needs.
+    /// Creates hosts `host1`, `host2`, ... with addresses that end in 1, 2, ... Has the same requirements as
+    /// [`super::Network`].
     ///
     /// # Errors
-    /// A permission or a tool is missing; the message names the command.
+    /// Returns an error if permission is denied or a tool is missing. If a command fails, the message names it.
     pub fn new(count: u8) -> io::Result<Segment> {
         let mut segment = Segment::empty()?;
         let own = format!("{}/24", segment.address(254));
@@ -39,10 +42,11 @@ impl Segment {
         Ok(segment)
     }
 
-    /// Hosts with these addresses, which may be in use elsewhere: this machine has none among them, and reaches them by their launchers only.
+    /// Creates hosts with the given addresses, which may be in use elsewhere. The test machine has no address on the
+    /// segment and reaches the hosts only through their launchers.
     ///
     /// # Errors
-    /// As [`Segment::new`].
+    /// See [`Segment::new`].
     pub fn apart(subnet: [u8; 3], numbers: RangeInclusive<u8>) -> io::Result<Segment> {
         let mut segment = Segment::empty()?;
         segment.subnet = subnet;
@@ -79,25 +83,25 @@ impl Segment {
         Ipv4Addr::new(one, two, three, number)
     }
 
-    /// Where the nodes run, for [`crate::cluster::Cluster::prepare_at`].
+    /// Returns the node placements for [`crate::cluster::Cluster::prepare_at`].
     pub fn placements(&self) -> Vec<Placement> {
         let hosts = self.hosts.iter();
         hosts.map(|host| host.placement.clone()).collect()
     }
 
-    /// Moves a host to one of the halves. Nothing passes between the two.
+    /// Moves a host to one half of the segment. No traffic passes between the halves.
     ///
     /// # Errors
-    /// `ip` fails.
+    /// Returns an error if `ip` fails.
     pub fn put(&self, at: usize, half: usize) -> io::Result<()> {
         let (link, bridge) = (&self.hosts[at].link, &self.halves[half].0);
         ip(&["link", "set", link, "master", bridge])
     }
 
-    /// Lets no multicast through, as many clouds and wireless networks do. Broadcasts pass.
+    /// Blocks multicast, as many cloud and wireless networks do. Broadcasts still pass.
     ///
     /// # Errors
-    /// `ip` fails.
+    /// Returns an error if `ip` fails.
     pub fn drop_multicast(&self) -> io::Result<()> {
         self.hosts.iter().try_for_each(|host| {
             let slave = ["link", "set", &host.link, "type", "bridge_slave"];
@@ -105,10 +109,10 @@ impl Segment {
         })
     }
 
-    /// Gives a host another address, as after a power cut.
+    /// Assigns a new address to a host, as may happen after a power failure.
     ///
     /// # Errors
-    /// `ip` fails.
+    /// Returns an error if `ip` fails.
     pub fn renumber(&mut self, at: usize, number: u8) -> io::Result<Placement> {
         let address = self.address(number);
         let host = &mut self.hosts[at];

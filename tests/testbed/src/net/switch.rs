@@ -16,9 +16,9 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-/// Queue of a link with limited bandwidth; packets beyond it are dropped, as by a router.
+/// Queue size of a bandwidth-limited link. Excess packets are dropped, as in a router.
 const QUEUE_BYTES_MAX: usize = 1 << 20;
-/// Packets taken from one node before the next one's.
+/// Maximum number of packets to read from one node before serving the next.
 const BURST: usize = 64;
 
 /// Faults of the link from one node to another, in this direction only.
@@ -26,19 +26,20 @@ const BURST: usize = 64;
 pub struct Link {
     /// All packets are dropped.
     pub cut: bool,
-    /// How many of a thousand packets are dropped.
+    /// Number of packets dropped per thousand.
     pub loss_permille: u32,
-    /// Time that each packet takes.
+    /// Delay added to each packet.
     pub delay: Duration,
-    /// Random time on top, at most; packets can overtake each other.
+    /// Maximum additional random delay, which can reorder packets.
     pub jitter: Duration,
-    /// Bandwidth; 0: no limit.
+    /// Bandwidth limit, or 0 for no limit.
     pub bytes_per_s: u64,
-    /// Connections are reset by their next packet.
+    /// Established connections are reset on their next packet.
     pub reset: bool,
-    /// New connections are refused, as by a closed port.
+    /// New connections are refused, as if the port were closed.
     pub refuse: bool,
-    /// Packets of connections that the sender has opened are dropped; those that the receiver has opened work.
+    /// Packets are dropped on connections that the sender initiated. Connections that the receiver initiated still
+    /// work.
     pub drop_initiated: bool,
 }
 
@@ -71,7 +72,7 @@ struct Shared {
 }
 
 impl Switch {
-    /// Starts to forward packets between these interfaces.
+    /// Starts forwarding packets between the given interfaces.
     pub(super) fn start(tuns: Vec<(Ipv4Addr, File)>) -> io::Result<Switch> {
         let nodes = tuns.len();
         let shared = Arc::new(Shared {
@@ -95,12 +96,12 @@ impl Switch {
         self.shared.links.lock().expect("not poisoned")
     }
 
-    /// The faults of the link from one node to another.
+    /// Returns the faults of the link from one node to another.
     pub fn link(&self, from: usize, to: usize) -> Link {
         self.links()[from * self.nodes + to]
     }
 
-    /// Changes the faults of the link from one node to another, for packets from now on.
+    /// Changes the faults of the link from one node to another. Only subsequent packets are affected.
     pub fn change(&self, from: usize, to: usize, change: impl FnOnce(&mut Link)) {
         change(&mut self.links()[from * self.nodes + to]);
     }
@@ -114,7 +115,7 @@ impl Switch {
 impl Drop for Switch {
     fn drop(&mut self) {
         self.shared.stop.store(true, Ordering::Relaxed);
-        // An error means that the counter is full: then the thread wakes up, too.
+        // An error means that the counter is full, in which case the thread wakes up anyway.
         let _ = self.shared.wake_up.write(1);
         if let Some(thread) = self.thread.take() {
             let _ = thread.join();
@@ -122,14 +123,14 @@ impl Drop for Switch {
     }
 }
 
-/// A delayed packet: when it is due, its number, the receiving node, its bytes.
+/// A delayed packet: its delivery time, sequence number, destination node and bytes.
 type Delayed = Reverse<(Instant, u64, usize, Vec<u8>)>;
 
 struct Worker {
     shared: Arc<Shared>,
     tuns: Vec<(Ipv4Addr, File)>,
     delayed: BinaryHeap<Delayed>,
-    /// When each link with limited bandwidth will have sent its queue.
+    /// Time at which each bandwidth-limited link will have drained its queue.
     free_at: Vec<Instant>,
     number: u64,
     random: u64,
@@ -141,7 +142,7 @@ impl Worker {
         while !self.shared.stop.load(Ordering::Relaxed) {
             for from in 0..self.tuns.len() {
                 for _ in 0..BURST {
-                    // No packet is there, or the namespace is being deleted.
+                    // The read fails if no packet is available or the namespace is being deleted.
                     let Ok(len) = (&self.tuns[from].1).read(&mut buffer) else {
                         break;
                     };
@@ -153,7 +154,7 @@ impl Worker {
         }
     }
 
-    /// Waits until a packet comes, a delayed one is due, or the switch is stopped.
+    /// Waits until a packet arrives, a delayed packet is due, or the switch is stopped.
     fn wait(&self) {
         let files = self.tuns.iter().map(|(_, file)| file.as_fd());
         let mut polled: Vec<PollFd> =
@@ -162,7 +163,7 @@ impl Worker {
             Some(Reverse((due, ..))) => due.saturating_duration_since(Instant::now()),
             None => Duration::from_secs(1),
         };
-        // An interruption by a signal does no harm: the loop looks again.
+        // Interruption by a signal is harmless, because the loop polls again.
         let _ = ppoll(&mut polled, Some(TimeSpec::from_duration(limit)), None);
     }
 
@@ -223,11 +224,11 @@ impl Worker {
     }
 
     fn write(&self, to: usize, packet: &[u8]) {
-        // When the interface's queue is full, the packet is lost, as on a real one.
+        // If the interface's queue is full, the packet is lost, as on a real interface.
         let _ = (&self.tuns[to].1).write(packet);
     }
 
-    /// A random number below `bound` (xorshift); runs need not lose the same packets.
+    /// Returns a random number below `bound` (xorshift). Packet loss does not need to be reproducible across runs.
     fn random_below(&mut self, bound: u64) -> u64 {
         self.random ^= self.random << 13;
         self.random ^= self.random >> 7;

@@ -1,4 +1,5 @@
-//! A TUN interface in a node's namespace: this process reads what the node sends to its peers, and writes what it receives.
+//! A TUN interface in a node's namespace, through which this process reads the node's outgoing peer packets and writes
+//! its incoming ones.
 
 use super::namespace::Namespace;
 use nix::fcntl::OFlag;
@@ -10,10 +11,10 @@ use std::os::fd::AsRawFd;
 use std::os::unix::fs::OpenOptionsExt;
 
 const NAME: &str = "peers";
-/// Large, because the switch forwards one packet at a time.
+/// The interface's MTU. It is large because the switch forwards one packet at a time.
 pub(super) const MTU: usize = 9000;
 
-/// `struct ifreq` as TUNSETIFF reads it: a name, flags, and room for the rest of the union.
+/// `struct ifreq` as TUNSETIFF reads it: a name, flags, and padding for the rest of the union.
 #[repr(C)]
 struct Request {
     name: [u8; 16],
@@ -34,7 +35,8 @@ pub(super) fn open(namespace: &Namespace, addr: Ipv4Addr) -> io::Result<File> {
             OpenOptions::new().read(true).write(true).custom_flags(OFlag::O_NONBLOCK.bits()).open("/dev/net/tun")?;
         let mut request = Request { name: [0; 16], flags: IFF_TUN | IFF_NO_PI, rest: [0; 22] };
         request.name[..NAME.len()].copy_from_slice(NAME.as_bytes());
-        // SAFETY: TUNSETIFF reads and writes one ifreq of 40 bytes, which `request` is, and keeps no pointer to it.
+        // SAFETY: TUNSETIFF reads and writes one 40-byte ifreq and does not retain the pointer. `request` has that
+        // layout.
         let result = unsafe { libc::ioctl(device.as_raw_fd(), TUNSETIFF, &mut request) };
         if result < 0 {
             return Err(io::Error::last_os_error());

@@ -7,8 +7,6 @@ use std::path::Path;
 const PAGE: &str = "docs/invariants.md";
 /// Pages with a row for each id of the page's ranges.
 const LISTS: [&str; 3] = ["docs/formats/ring.md", "docs/formats/log.md", "docs/formats/state.md"];
-/// Folders that hold nothing but tests of the others.
-const TEST_FOLDERS: [&str; 5] = ["bench", "fuzz", "history", "sim", "tests"];
 /// Names of files and folders of tests.
 const TEST_NAMES: [&str; 5] = ["hostile", "model", "random", "testing", "tests"];
 /// Names of files whose ids are neither rule nor test: failpoints break rules.
@@ -67,7 +65,7 @@ impl Source {
         let text = self.text.as_str();
         let names: Vec<&str> = self.path.split('/').map(|name| name.trim_end_matches(".rs")).collect();
         let any = |of: &[&str]| names.iter().any(|name| of.contains(name));
-        if TEST_FOLDERS.contains(&names[0]) || any(&TEST_NAMES) {
+        if any(&TEST_NAMES) {
             return ("", text);
         }
         if any(&FAILPOINT_NAMES) {

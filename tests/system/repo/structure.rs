@@ -66,19 +66,19 @@ fn the_licence_is_only_shown() {
     // Who names it, beside the crate itself, the client and tests: the row, the request, the view, and what answers requests.
     let carriers = [
         "consensusd/src/host/admin.rs",
-        "consensusd/src/host/bft/approve.rs",
+        "consensusd/src/host/bft/approvals.rs",
         "consensusd/src/host/bft/mod.rs",
-        "consensusd/src/members/rows.rs",
-        "consensusd/src/view/mod.rs",
-        "gatewayd/src/access/routes.rs",
+        "consensusd/src/members/records/mod.rs",
+        "consensusd/src/host/view/mod.rs",
+        "gatewayd/src/server/middleware/route_rules.rs",
         "gatewayd/src/console/overview.rs",
         "gatewayd/src/grpc/cluster.rs",
-        "gatewayd/src/lib.rs",
-        "gatewayd/src/licence.rs",
+        "gatewayd/src/service/mod.rs",
+        "gatewayd/src/service/licence.rs",
         "gatewayd/src/rest/members.rs",
         "gatewayd/src/rest/mod.rs",
         "gatewayd/src/rest/pages.rs",
-        "gatewayd/src/status.rs",
+        "gatewayd/src/status/mod.rs",
         "ipc/src/wire/lasting/members.rs",
         "ipc/src/wire/view.rs",
     ];
@@ -99,7 +99,7 @@ fn the_licence_is_only_shown() {
             readers.push(name);
         }
     }
-    assert_eq!(readers, ["gatewayd/src/licence.rs"]);
+    assert_eq!(readers, ["gatewayd/src/service/licence.rs"]);
     assert_eq!(named, carriers.map(str::to_owned).into());
 }
 

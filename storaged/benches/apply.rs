@@ -1,6 +1,7 @@
-//! Measures how long the state machine takes for an entry: `cargo bench -p mareedb-storaged --bench apply`.
+//! Measures how long the state machine takes to apply an entry: `cargo bench -p mareedb-storaged --bench apply`.
 //!
-//! Puts of 256 bytes by sessions with some requests open, as gateways send them, applied in batches of several sizes; `-- 64` takes only that one.
+//! The workload is 256-byte puts from sessions with several requests in flight, as gateways send them. It is applied in
+//! batches of several sizes. Pass `-- 64` to run only that batch size.
 
 use bytes::Bytes;
 use mareedb_ipc::wire::lasting::command::{Command, LEVEL, Op, Rules, SessionRef, Stamp, Txn, encode_command};
@@ -11,7 +12,7 @@ use std::io::Write;
 use std::time::Instant;
 
 const SESSIONS: u64 = 3;
-/// Requests that a session has open.
+/// Number of in-flight requests per session.
 const OPEN: u64 = 20;
 const ENTRIES: u64 = 40_000;
 const KEYS: u64 = 10_000;
@@ -60,7 +61,7 @@ fn main() {
         if !wanted.is_empty() && !wanted.contains(&batch) {
             continue;
         }
-        let dir = tempfile::tempdir().expect("a temporary directory");
+        let dir = tempfile::tempdir().expect("failed to create a temporary directory");
         let store = Store::open(StoreOptions {
             dir: dir.path().to_owned(),
             cache_bytes: 32 << 20,
@@ -68,24 +69,24 @@ fn main() {
             proofs_bytes: 1 << 20,
             first_rules: Rules::default(),
         })
-        .expect("a store");
-        store.create_replica(FIRST_DATA_GROUP, ReplicaId(1), KeyRange::whole()).expect("a replica");
+        .expect("failed to open the store");
+        store.create_replica(FIRST_DATA_GROUP, ReplicaId(1), KeyRange::whole()).expect("failed to create the replica");
         let began = Instant::now();
         let mut flushing = 0;
         for entries in log.chunks(batch) {
-            store.apply(FIRST_DATA_GROUP, entries, 0).expect("entries apply");
+            store.apply(FIRST_DATA_GROUP, entries, 0).expect("failed to apply entries");
             if store.unflushed_bytes() > 1 << 20 {
                 let now = Instant::now();
-                store.flush(FIRST_DATA_GROUP).expect("a flush");
+                store.flush(FIRST_DATA_GROUP).expect("failed to flush");
                 flushing += now.elapsed().as_micros();
             }
         }
         let took = began.elapsed().as_micros() - flushing;
         let figures = format!(
-            "batches of {batch:>3}: {:>6.2} us an entry; flushes besides: {:>6.2} us an entry\n",
+            "batches of {batch:>3}: {:>6.2} us per entry, plus {:>6.2} us per entry for flushes\n",
             took as f64 / log.len() as f64,
             flushing as f64 / log.len() as f64,
         );
-        std::io::stdout().write_all(figures.as_bytes()).expect("standard output");
+        std::io::stdout().write_all(figures.as_bytes()).expect("failed to write to standard output");
     }
 }

@@ -1,4 +1,5 @@
-//! Measures how long recovery takes to read a log: `cargo bench -p mareedb-storaged --bench recover`. With `LOG_DIR` it reads that one.
+//! Measures how long recovery takes to read a log: `cargo bench -p mareedb-storaged --bench recover`. Set `LOG_DIR` to
+//! read an existing log.
 
 use bytes::Bytes;
 use mareedb_ipc::wire::lasting::log::{EntryBody, KeyRange, LogEntry};
@@ -18,12 +19,12 @@ fn options() -> LogOptions {
 
 fn main() {
     if let Some(dir) = std::env::var_os("LOG_DIR") {
-        measure(&mut StdDisk::open(dir.as_ref()).expect("the disk"));
+        measure(&mut StdDisk::open(dir.as_ref()).expect("failed to open the log directory"));
         return;
     }
-    let dir = tempfile::tempdir_in(".").expect("a directory on the disk");
-    let mut disk = StdDisk::open(dir.path()).expect("the disk");
-    let mut log = Log::open(&mut disk, options(), &|| ()).expect("a log");
+    let dir = tempfile::tempdir_in(".").expect("failed to create a temporary directory");
+    let mut disk = StdDisk::open(dir.path()).expect("failed to open the log directory");
+    let mut log = Log::open(&mut disk, options(), &|| ()).expect("failed to open the log");
     let group = FIRST_DATA_GROUP;
     for number in 0..=BATCHES {
         let change = if number == 0 {
@@ -37,16 +38,16 @@ fn main() {
         };
         if !log.fits(1024) {
             if let Some(work) = log.prepare() {
-                work.run(&mut disk).expect("the disk");
+                work.run(&mut disk).expect("failed to prepare a segment");
                 log.prepared();
             }
-            let begin = log.begin_segment().expect("a file is ready");
-            disk.write(begin.location.segment, begin.location.offset, &begin.bytes).expect("the disk");
+            let begin = log.begin_segment().expect("the next segment file should be ready");
+            disk.write(begin.location.segment, begin.location.offset, &begin.bytes).expect("failed to write the checkpoint");
             log.written(begin.lsn);
         }
         let id = OperationId { generation: RandomId(1), position: number };
-        let write = log.take(vec![Record::Operation { id, change }]).expect("it follows");
-        disk.write(write.location.segment, write.location.offset, &write.bytes).expect("the disk");
+        let write = log.take(vec![Record::Operation { id, change }]).expect("the record should be consistent with the log");
+        disk.write(write.location.segment, write.location.offset, &write.bytes).expect("failed to write the batch");
         log.written(write.lsn);
     }
     drop(log);
@@ -54,11 +55,11 @@ fn main() {
 }
 
 fn measure(disk: &mut StdDisk) {
-    let key = disk.key().expect("a key");
+    let key = disk.key().expect("failed to read the log key");
     for _ in 0..10 {
         let began = Instant::now();
         let recovered =
-            mareedb_storaged::log::recover::recover(disk, key, 8 << 20, 0, &|| ()).expect("it is read back");
+            mareedb_storaged::log::recover::recover(disk, key, 8 << 20, 0, &|| ()).expect("failed to recover the log");
         let took = began.elapsed().as_micros();
         let text = format!(
             "up to batch {} in {} segments, {} entries: {:.1} ms\n",
@@ -67,6 +68,6 @@ fn measure(disk: &mut StdDisk) {
             recovered.index.groups.values().map(|group| group.entries.len()).sum::<usize>(),
             took as f64 / 1000.0
         );
-        std::io::stdout().write_all(text.as_bytes()).expect("standard output");
+        std::io::stdout().write_all(text.as_bytes()).expect("failed to write to standard output");
     }
 }

@@ -1,8 +1,9 @@
-//! Refuses a data directory that lacks a part: a copy that was cut short, that was made while the node ran, or that was put together from
-//! two moments.
+//! Rejects an incomplete data directory, such as a copy that was interrupted, made while the node was running, or
+//! assembled from two points in time.
 //!
-//! Log and state machines are compared at each start: the log must have everything that was applied (LOG-10), and the state machines must
-//! have everything that the log has purged (SM-10). Nothing is written before that, so that what is missing can still be brought.
+//! Every startup compares the log with the state machines. The log must contain everything that was applied (LOG-10),
+//! and the state machines must contain everything that the log has purged (SM-10). Nothing is written before this
+//! check, so an operator can still supply the missing files.
 
 use crate::exit::Ended;
 use crate::log::Log;
@@ -13,19 +14,19 @@ use mareedb_ipc::ExitCode;
 use mareedb_ipc::wire::GroupId;
 use std::path::Path;
 
-/// What to do about a directory that lacks something. Not to empty it: a member that has forgotten its promises is refused.
-const REMEDY: &str = "copy the whole data directory again, as this node left it when it was stopped last. Without that the member is \
-                      lost and a new one has to take its place: see docs/runbooks/lost-node.md";
+/// Remedy for an incomplete data directory. It does not suggest emptying the directory, because the cluster rejects a
+/// member that has lost its durable state.
+const REMEDY: &str = "copy the whole data directory again, as it was when this node last stopped. If that is not possible, the member is lost and must be replaced: see docs/runbooks/lost-node.md";
 
-/// The end of a storaged whose data directory lacks something in `path`.
+/// Returns the exit reason, including the remedy, for data that is missing from `path`.
 pub fn incomplete(exit: ExitCode, path: &Path, what: &str) -> Ended {
     Ended::Failed(exit, format!("{}: {what}; {REMEDY}", path.display()))
 }
 
-/// Compares the state machines with the log in a directory, before anything is written to it.
+/// Checks that the state machines are consistent with the log. Call this before writing to `log_dir`.
 ///
 /// # Errors
-/// One of them lacks something, or the disk.
+/// Returns an error if the log or a state machine is incomplete, or on an I/O error.
 pub fn check(store: &Store, log: &Index, log_dir: &Path) -> Result<(), Ended> {
     for (group, state) in log.replicas() {
         let persisted = store.persisted(*group).and_then(|meta| meta.last_applied);
@@ -34,10 +35,11 @@ pub fn check(store: &Store, log: &Index, log_dir: &Path) -> Result<(), Ended> {
             && persisted.is_none_or(|at| at.index < purged.index)
         {
             let has = persisted.map_or("nothing".to_owned(), |at| format!("entries up to {at}"));
-            let what = format!("state is missing: it has {has} of {group}, and the log begins after {purged}");
+            let what = format!("state is missing: the state of {group} contains {has}, but the log starts after {purged}");
             return Err(incomplete(ExitCode::StateDamaged, store.dir(), &what));
         }
-        // LOG-10: in an installation that was interrupted the state machine alone has the snapshot.
+        // LOG-10: the exception is an interrupted snapshot installation, after which only the state machine has the
+        // snapshot.
         if let Some(applied) = persisted
             && log.lacks(*group, applied)
             && !store.is_received_snapshot(*group)?
@@ -45,7 +47,7 @@ pub fn check(store: &Store, log: &Index, log_dir: &Path) -> Result<(), Ended> {
         {
             let last = state.last.map_or("nothing".to_owned(), |last| last.to_string());
             let what = format!(
-                "the end of the log is missing: {group} is applied up to {applied}, which was acknowledged, and the log ends with {last}"
+                "the end of the log is missing: {group} has acknowledged and applied entries up to {applied}, but the log ends with {last}"
             );
             return Err(incomplete(ExitCode::LogDamaged, log_dir, &what));
         }
@@ -53,10 +55,11 @@ pub fn check(store: &Store, log: &Index, log_dir: &Path) -> Result<(), Ended> {
     Ok(())
 }
 
-/// Refuses state machines whose group is in no log: that log is gone, and with it what was acknowledged.
+/// Rejects state machines whose group is not in any log, which means that the log and its acknowledged entries are
+/// lost.
 ///
 /// # Errors
-/// There is one.
+/// Returns an error if such a state machine has applied entries.
 pub fn check_orphans<'a>(
     store: &Store,
     logs: impl Iterator<Item = &'a Log> + Clone,
@@ -71,19 +74,21 @@ pub fn check_orphans<'a>(
     let Some((group, applied)) = orphan else {
         return Ok(());
     };
-    let what = format!("{group} is applied up to {applied}, and no log knows of it");
+    let what = format!("{group} has applied entries up to {applied}, but its log is missing");
     Err(incomplete(ExitCode::LogDamaged, &data_dir.join("log"), &what))
 }
 
-/// Drops the empty replicas that no log knows: a crash came between the manifest and the log's record. consensusd never hears of them, and may
-/// later ask for another one of their group. To be called after [`check_orphans`].
+/// Drops empty replicas that are not in any log. Call this after [`check_orphans`].
+///
+/// A crash between the manifest update and the log record leaves such a replica. consensusd never learns of it, and may
+/// later create another replica of the same group.
 ///
 /// # Errors
-/// The disk.
+/// Returns an error if a replica cannot be removed from the disk.
 pub fn drop_unlogged<'a>(store: &Store, logs: &(impl Iterator<Item = &'a Log> + Clone)) -> Result<(), Ended> {
     for (group, replica, _) in store.replicas() {
         let is_known = logs.clone().any(|log| log.index.groups.contains_key(&group));
-        // Of one in quarantine nobody knows whether it is empty.
+        // A quarantined replica is not known to be empty.
         if !is_known && !store.is_quarantined(group) {
             store.drop_replica(group, replica)?;
         }

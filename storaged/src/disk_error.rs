@@ -1,4 +1,4 @@
-//! Distinguishes a failing disk from a full one or a missing file, and keeps the first fault (STO-FAULT).
+//! Distinguishes a failing disk from a full disk or a missing file, and records the first fault (STO-FAULT).
 
 use mareedb_ipc::{BoardWriter, Gauge};
 use std::error::Error;
@@ -6,7 +6,7 @@ use std::io;
 use std::path::Path;
 use std::sync::OnceLock;
 
-/// Whether the disk failed: not a full one, not a missing or forbidden file.
+/// Returns whether the error is a disk fault, as opposed to a full disk, a missing file or a permission error.
 pub fn is_fault(error: &io::Error) -> bool {
     matches!(
         errno(error),
@@ -29,7 +29,7 @@ pub fn is_fault(error: &io::Error) -> bool {
     )
 }
 
-/// The system's error number, which a library may have wrapped.
+/// Returns the OS error code, even if a library has wrapped the error.
 pub fn errno(error: &io::Error) -> Option<i32> {
     if let Some(code) = error.raw_os_error() {
         return Some(code);
@@ -41,37 +41,38 @@ pub fn errno(error: &io::Error) -> Option<i32> {
             None => inner = error.source(),
         }
     }
-    // tempfile, with which the engine replaces its list of files, gives no other way to it than the text.
+    // The engine replaces its file list with the tempfile crate, which exposes the code only in the message.
     let text = error.to_string();
     let (_, code) = text.split_once("(os error ")?;
     code.split_once(')')?.0.parse().ok()
 }
 
-/// Whether disk or quota is full.
+/// Returns whether the error means that the disk is full or the quota is exceeded.
 pub fn is_full(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
 }
 
 static FIRST_FAULT: OnceLock<String> = OnceLock::new();
 
-/// Where [`record_fault`] shows the first fault at once.
+/// The status page on which [`record_fault`] immediately publishes the first fault.
 static BOARD: OnceLock<BoardWriter> = OnceLock::new();
 
-/// Has faults shown on this process's status board.
+/// Sets the status page on which this process publishes disk faults.
 pub fn show_faults_on(board: BoardWriter) {
     BOARD.get_or_init(|| board);
 }
 
-/// Records an error if it is a fault: the main thread then ends the process.
+/// Records the error if it is a disk fault. The main thread then exits the process.
 pub fn record_fault(error: &io::Error) {
     if is_fault(error) {
         record(error.to_string());
     }
 }
 
-/// Records that the data directory is not there any more. Files that are open could still be written, and nobody would ever read them.
+/// Records the deletion of the data directory as a fault. Writes to open files would still succeed, but could never be
+/// read again.
 pub fn record_deletion(data_dir: &Path) {
-    record(format!("{} was deleted while the node ran", data_dir.display()));
+    record(format!("{} was deleted while the node was running", data_dir.display()));
 }
 
 fn record(what: String) {
@@ -81,7 +82,7 @@ fn record(what: String) {
     }
 }
 
-/// The first fault that was recorded.
+/// Returns the first recorded fault.
 pub fn first_fault() -> Option<&'static str> {
     FIRST_FAULT.get().map(String::as_str)
 }
@@ -103,7 +104,7 @@ mod tests {
             assert_eq!(is_full(&twice), !fault);
         }
         assert!(!is_fault(&io::Error::other("no number")));
-        // As tempfile wraps it: only the text has the number.
+        // When tempfile wraps an error, only the message contains the error code.
         let full = tempfile::NamedTempFile::from_parts(
             File::options().write(true).open("/dev/full").unwrap(),
             tempfile::TempPath::try_from_path("/nowhere/list").unwrap(),

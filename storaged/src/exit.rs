@@ -1,4 +1,4 @@
-//! Why storaged ends, and the exit code that says so to the supervisor.
+//! The reasons for which storaged exits, and the exit codes that report them to the supervisor.
 
 use crate::disk_error::is_fault;
 use crate::log::recover::LogError;
@@ -7,14 +7,14 @@ use mareedb_ipc::{ExitCode, RingError};
 use std::any::Any;
 use std::io;
 
-/// Why a thread ended storaged.
+/// The reason for which a thread makes storaged exit.
 #[derive(Debug)]
 pub enum Ended {
-    /// The supervisor asked for it.
+    /// The supervisor requested a graceful stop.
     Stopped,
     /// A ring is corrupt.
     Ring(RingError),
-    /// Any other reason, with exit code and text.
+    /// Any other failure, with its exit code and message.
     Failed(ExitCode, String),
 }
 
@@ -52,33 +52,33 @@ impl From<StoreError> for Ended {
 }
 
 impl Ended {
-    /// A broken invariant.
+    /// Returns the exit reason for a violated invariant.
     pub fn broken(why: impl Into<String>) -> Ended {
         Ended::Failed(ExitCode::Internal, why.into())
     }
 
-    /// The system gives no thread. There may be one at the next start.
+    /// Returns the exit reason for a failure to spawn a thread. A restart may succeed.
     pub fn no_thread(error: &io::Error) -> Ended {
         Ended::Failed(
             ExitCode::Failed,
             format!(
-                "cannot start a thread: {error}. Either the limit of processes is reached (TasksMax of the unit, the container's pids \
-                 limit, ulimit -u), or that of memory (MemoryMax, ulimit -d)"
+                "cannot start a thread: {error}. Raise the process limit (the unit's TasksMax, the container's pids limit, ulimit -u) or the memory limit (MemoryMax, ulimit -d), whichever was reached"
             ),
         )
     }
 
-    /// A thread panicked; `payload` has the message of the panic.
+    /// Returns the exit reason for a thread that panicked with `payload`.
     pub fn panicked(thread: &str, payload: &(dyn Any + Send)) -> Ended {
         let message = payload
             .downcast_ref::<&str>()
             .copied()
             .or_else(|| payload.downcast_ref::<String>().map(String::as_str))
-            .unwrap_or("no text");
+            .unwrap_or("no message");
         Ended::broken(format!("{thread} panicked: {message}"))
     }
 
-    /// A fault of the disk overrules the reason, a graceful stop, too: that only followed from it.
+    /// Overrides this reason with the disk fault, if there was one. Any other reason, even a graceful stop, is treated
+    /// as a consequence of the fault.
     pub(crate) fn after_fault(self, first_fault: Option<&str>) -> Ended {
         let Some(fault) = first_fault else {
             return self;
@@ -87,13 +87,13 @@ impl Ended {
             Ended::Failed(ExitCode::DiskFault, _) => return self,
             Ended::Failed(_, why) => format!("{fault}; then {why}"),
             Ended::Ring(error) => format!("{fault}; then {error}"),
-            Ended::Stopped => format!("{fault}, while it stopped"),
+            Ended::Stopped => format!("{fault} (during shutdown)"),
         };
         Ended::Failed(ExitCode::DiskFault, why)
     }
 }
 
-/// The exit code of a process that this error ends.
+/// Returns the exit code for a fatal I/O error.
 pub(crate) fn exit_code_of(error: &io::Error) -> ExitCode {
     if is_fault(error) { ExitCode::DiskFault } else { ExitCode::Io }
 }
@@ -114,7 +114,7 @@ mod tests {
         let options = LogOptions { segment_bytes: 1 << 20, cache_bytes_max: 1 << 20, writer: 1, acknowledged: 0 };
         let error = Log::open(&mut disk, options, &|| ()).err().unwrap();
         let Ended::Failed(exit, why) = Ended::from(error) else {
-            panic!("no failure");
+            panic!("expected a failure");
         };
         assert_eq!(exit, ExitCode::LogDamaged, "{why}");
     }
@@ -138,7 +138,7 @@ mod tests {
             || [Ended::Stopped, Ended::broken("a test"), Ended::Failed(ExitCode::DiskFault, "EIO".to_owned())];
         for ended in reasons() {
             let Ended::Failed(ExitCode::DiskFault, why) = ended.after_fault(Some("EIO")) else {
-                panic!("another code");
+                panic!("expected the disk fault exit code");
             };
             assert!(why.starts_with("EIO"), "{why}");
         }

@@ -1,8 +1,10 @@
-//! The file `DISK_FAULT` in the data directory: while it is there, no start reads the data (STO-FAULT).
+//! The `DISK_FAULT` marker file in the data directory. While it exists, storaged does not read the data at startup
+//! (STO-FAULT).
 //!
-//! After a failed write or sync the kernel may call pages clean that never reached the disk, and show them to whoever reads next: a
-//! restart would find all well. Cached pages are dropped, so that later reads see what the disk has. The status board shows the fault
-//! before the mark is written: whatever ends the process meanwhile, the supervisor does not start it again.
+//! After a failed write or sync, the kernel may mark pages as clean although they never reached the disk. It serves
+//! them to later reads, so a restart would detect nothing. This module therefore drops the cached pages. The fault is
+//! published on the status page before the marker is written, so the supervisor does not restart the process even if it
+//! dies in between.
 
 use crate::exit::Ended;
 use crate::io::sync_dir;
@@ -13,13 +15,13 @@ use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 
 const MARK: &str = "DISK_FAULT";
-/// Longest part of the mark in an error text.
+/// Maximum number of bytes of the marker that an error message quotes.
 const SHOWN_BYTES_MAX: usize = 600;
 
-/// Refuses to start over data that a fault of the disk may have touched.
+/// Prevents startup on data that a disk fault may have affected.
 ///
 /// # Errors
-/// The mark is there; the text has its content and the ways out.
+/// Returns an error if the marker exists or cannot be read. The message includes the marker's content and the remedies.
 pub fn check(data_dir: &Path) -> Result<(), Ended> {
     refuse_if_marked(data_dir, fs::read(mark(data_dir)))
 }
@@ -31,7 +33,7 @@ fn refuse_if_marked(data_dir: &Path, read: io::Result<Vec<u8>>) -> Result<(), En
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
         Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {
             let (dir, mark) = (data_dir.display(), mark.display());
-            let why = format!("cannot look for {mark}: {error}. Give {dir} to the node's user: chown -R USER {dir}");
+            let why = format!("cannot check for {mark}: {error}. Make the node's user the owner of {dir}: chown -R USER {dir}");
             return Err(Ended::Failed(ExitCode::NoPermission, why));
         }
         Err(error) => error.to_string().into_bytes(),
@@ -41,8 +43,7 @@ fn refuse_if_marked(data_dir: &Path, read: io::Result<Vec<u8>>) -> Result<(), En
     Err(Ended::Failed(
         ExitCode::DiskFault,
         format!(
-            "the disk failed before ({}): what {} holds may not be what was written. Check the disk; remove {} to take \
-             what is there, which is checked as it is read, or treat the node as lost; see docs/runbooks/disk-fault.md",
+            "the disk failed earlier ({}), so the data in {} may be corrupt. Check the disk. Then either remove {} to use the existing data, which is verified as it is read, or treat the node as lost; see docs/runbooks/disk-fault.md",
             String::from_utf8_lossy(shown).trim_end(),
             data_dir.display(),
             mark.display()
@@ -50,7 +51,7 @@ fn refuse_if_marked(data_dir: &Path, read: io::Result<Vec<u8>>) -> Result<(), En
     ))
 }
 
-/// Writes the mark, as far as the disk takes it.
+/// Writes the marker on a best-effort basis, and drops the cached pages of the data directory.
 pub fn leave(data_dir: &Path, why: &str) {
     let at = wall_ms() / 1000;
     let written = File::create(mark(data_dir)).and_then(|mut file| {
@@ -58,7 +59,7 @@ pub fn leave(data_dir: &Path, why: &str) {
         file.sync_all()
     });
     if let Err(error) = written.and_then(|()| sync_dir(data_dir)) {
-        tracing::error!(%error, "no mark of the disk's fault could be left");
+        tracing::error!(%error, "cannot write the disk fault marker");
     }
     drop_cached_pages(data_dir);
 }
@@ -67,7 +68,7 @@ fn mark(data_dir: &Path) -> PathBuf {
     data_dir.join(MARK)
 }
 
-/// Drops the kernel's cached pages of a directory's files; best effort.
+/// Recursively drops a directory's files from the page cache, on a best-effort basis.
 fn drop_cached_pages(dir: &Path) {
     for entry in fs::read_dir(dir).into_iter().flatten().flatten() {
         let path = entry.path();
@@ -75,7 +76,7 @@ fn drop_cached_pages(dir: &Path) {
             drop_cached_pages(&path);
         } else if let Ok(file) = File::open(&path) {
             let advice = nix::fcntl::PosixFadviseAdvice::POSIX_FADV_DONTNEED;
-            // It is advice.
+            // The call is only advisory, so errors are ignored.
             let _ = nix::fcntl::posix_fadvise(&file, 0, 0, advice);
         }
     }
@@ -102,7 +103,7 @@ mod tests {
         leave(dir.path(), "write of batch 7: Input/output error");
         for _ in 0..2 {
             let Err(Ended::Failed(exit, why)) = check(dir.path()) else {
-                panic!("it starts over the data");
+                panic!("startup should be rejected");
             };
             assert_eq!(exit, ExitCode::DiskFault);
             assert!(why.contains("batch 7") && why.contains(MARK), "{why}");

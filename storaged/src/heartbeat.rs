@@ -1,18 +1,18 @@
-//! Heartbeats during a start that is one long call.
+//! Sends heartbeats while startup is blocked in a single long call.
 //!
-//! The supervisor takes a daemon for hung that does not beat for its start limit. Reading a log beats between its parts; opening a large
-//! store is one call of the engine.
+//! The supervisor considers a daemon hung if it sends no heartbeat within its startup limit. Log recovery sends
+//! heartbeats between reads, but opening a large store is a single call into the engine.
 
 use flume::{RecvTimeoutError, bounded};
 use mareedb_ipc::BoardWriter;
 use nix::time::{ClockId, clock_gettime};
 use std::time::Duration;
 
-/// How often the thread's processor time is compared.
+/// Interval at which the working thread's CPU time is sampled.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Runs `work` in this thread, and beats as long as it uses the processor, as it does after every part that it has read. A thread that
-/// waits for a disk that hangs uses none.
+/// Runs `work` on this thread, and sends heartbeats while the thread's CPU time advances. It advances after every
+/// completed read, but not while the thread is blocked on a hung disk.
 pub fn beat_during<T>(board: &BoardWriter, work: impl FnOnce() -> T) -> T {
     let clock = own_clock();
     std::thread::scope(|scope| {
@@ -34,10 +34,10 @@ pub fn beat_during<T>(board: &BoardWriter, work: impl FnOnce() -> T) -> T {
     })
 }
 
-/// The clock that counts how long this thread has used a processor.
+/// Returns the CPU-time clock of the calling thread.
 fn own_clock() -> Option<ClockId> {
     let mut clock = 0;
-    // SAFETY: the thread is this one, and `clock` is written to before the call returns.
+    // SAFETY: the id of the calling thread is valid, and `clock` is only written during the call.
     let failed = unsafe { libc::pthread_getcpuclockid(libc::pthread_self(), &mut clock) };
     (failed == 0).then(|| ClockId::from_raw(clock))
 }
@@ -66,6 +66,6 @@ mod tests {
             std::thread::sleep(6 * CHECK_INTERVAL);
             beats() - before
         });
-        assert!(waited <= 1, "{waited} beats of a thread that waits");
+        assert!(waited <= 1, "a blocked thread sent {waited} heartbeats");
     }
 }

@@ -1,7 +1,8 @@
-//! The storage daemon: logs, state machines, snapshots.
+//! The storage daemon, which owns the logs, state machines and snapshots.
 //!
-//! A shard is a thread that owns a log ([`shard`]), with an executor over io_uring where the system has it, and threads beside it that
-//! apply, read and flush. Reader threads serve gatewayd ([`reader`]). The main thread watches them and beats only while they turn.
+//! A [`shard`] is a thread that owns a log, and runs an io_uring executor where the system supports it. Its worker
+//! threads apply, read and flush. The [`reader`] threads serve gatewayd. The main thread monitors the others, and sends
+//! heartbeats only while they make progress.
 
 mod consistency;
 mod disk_error;
@@ -32,7 +33,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-/// How often the main thread looks at the others.
+/// Interval at which the main thread checks the other threads.
 const WATCH_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Runs storaged until SIGTERM or a failure.
@@ -41,7 +42,8 @@ pub fn run(inheritance: Inheritance, config: &Config) -> ExitCode {
     disk_error::show_faults_on(board.clone());
     let mut data_dir = None;
     let ended = serve(inheritance, config, &mut data_dir);
-    // A flush may meet the deletion before the board's thread does. The next storaged would begin a new directory.
+    // A flush may hit a deleted data directory before the status thread notices it. Record the fault here, or the next
+    // storaged would create a new directory.
     if let (Ended::Failed(..), Some(dir)) = (&ended, &data_dir)
         && dir.try_exists().is_ok_and(|is_there| !is_there)
     {
@@ -51,14 +53,15 @@ pub fn run(inheritance: Inheritance, config: &Config) -> ExitCode {
     report_end(&board, data_dir.as_deref(), ended)
 }
 
-/// Writes to the board why storaged ends. A fault of the disk also leaves its mark in `data_dir`.
+/// Publishes the exit reason on the status page. After a disk fault, also writes the fault marker to `data_dir`.
 fn report_end(board: &BoardWriter, data_dir: Option<&Path>, ended: Ended) -> ExitCode {
     match ended {
         Ended::Stopped => ExitCode::Done,
         Ended::Ring(error) => board.ended_by(&error),
         Ended::Failed(ExitCode::DiskFault, why) => {
-            // The board before the mark: the disk may keep the mark waiting for longer than a daemon may go without heartbeat, and this
-            // process may be killed meanwhile. By the board consensusd hands leadership over at once.
+            // Update the status page first. Writing the marker may block for longer than the heartbeat timeout, and
+            // this process may be killed meanwhile. The status page also makes consensusd transfer leadership
+            // immediately.
             board.set(Gauge::DiskFault, 1);
             board.set(Gauge::DiskStalled, 1);
             board.set(Gauge::Ready, 0);
@@ -76,7 +79,8 @@ fn failed(exit: ExitCode, error: &dyn std::fmt::Display) -> Ended {
     Ended::Failed(exit, error.to_string())
 }
 
-/// `data_dir`: set once it has no mark of a fault.
+/// Starts the threads and monitors them until one exits. Sets `data_dir` once the directory is known to have no fault
+/// marker.
 fn serve(mut inheritance: Inheritance, config: &Config, data_dir: &mut Option<PathBuf>) -> Ended {
     match start(&mut inheritance, config, data_dir) {
         Ok(running) => running.watch(),
@@ -96,7 +100,7 @@ struct Running {
 
 fn start(inheritance: &mut Inheritance, config: &Config, checked_dir: &mut Option<PathBuf>) -> Result<Running, Ended> {
     let board = inheritance.board();
-    // Before any thread is made, so that all of them leave the signal to the main one.
+    // Block SIGTERM before spawning any thread, so that only the main thread handles it.
     let mut mask = SigSet::empty();
     mask.add(Signal::SIGTERM);
     mask.thread_block().map_err(|error| failed(ExitCode::Failed, &error))?;
@@ -139,7 +143,7 @@ fn start(inheritance: &mut Inheritance, config: &Config, checked_dir: &mut Optio
         };
         opened.push((parts, bell));
     }
-    // Before a shard answers consensusd what there is.
+    // These checks must run before any shard reports its state to consensusd.
     let logs = opened.iter().map(|(parts, _)| &parts.log);
     consistency::check_orphans(&store, logs.clone(), &data_dir)?;
     consistency::drop_unlogged(&store, &logs)?;
@@ -171,7 +175,8 @@ fn start(inheritance: &mut Inheritance, config: &Config, checked_dir: &mut Optio
 }
 
 impl Running {
-    /// Beats while every shard turns and the state machines answer, until a thread ends.
+    /// Monitors the threads until one exits. Sends heartbeats while every shard makes progress and the state machines
+    /// respond.
     fn watch(mut self) -> Ended {
         let mut last_turns: Vec<u64> = vec![0; self.shards.len()];
         let mut ready = false;
@@ -202,7 +207,7 @@ impl Running {
         use std::os::fd::AsFd;
         let timeout = PollTimeout::try_from(WATCH_INTERVAL).unwrap_or(PollTimeout::ZERO);
         let mut fds = [PollFd::new(self.signals.as_fd(), PollFlags::POLLIN)];
-        // An interrupted wait is a short one.
+        // An interruption only shortens the wait.
         let _ = poll(&mut fds, timeout);
         if let Ok(Some(_)) = self.signals.read_signal() {
             tracing::info!("stopping");
@@ -224,7 +229,7 @@ impl Running {
                 };
             }
         }
-        Ended::broken("nothing has ended")
+        Ended::broken("expected a thread to have exited, but none has")
     }
 }
 
@@ -236,11 +241,11 @@ mod tests {
     use std::fs::File;
     use std::time::Instant;
 
-    /// STO-FAULT: a disk that fails may take its time over the mark, and the process may be killed meanwhile.
+    /// STO-FAULT: writing the marker to a failing disk may block, and the process may be killed meanwhile.
     #[test]
     fn a_fault_is_shown_before_it_is_remembered() {
         let dir = tempfile::tempdir().unwrap();
-        // Nothing is written to it before somebody reads.
+        // Writing to a FIFO blocks until it has a reader.
         let mark = dir.path().join("DISK_FAULT");
         nix::unistd::mkfifo(&mark, Mode::S_IRUSR | Mode::S_IWUSR).unwrap();
         let node = NodeInProcess::small("{}");
@@ -252,11 +257,11 @@ mod tests {
         });
         let began = Instant::now();
         while board.reader().get(Gauge::DiskFault) == 0 {
-            assert!(began.elapsed() < Duration::from_secs(60), "the board does not show it");
+            assert!(began.elapsed() < Duration::from_secs(60), "the status page does not show the fault");
             std::thread::yield_now();
         }
         assert!(!ending.is_finished());
-        // Both ends, so that nobody waits any more.
+        // Open both ends of the FIFO to unblock readers and writers.
         let _open = File::options().read(true).write(true).open(&mark).unwrap();
         assert_eq!(ending.join().unwrap(), ExitCode::DiskFault);
     }

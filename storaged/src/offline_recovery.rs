@@ -1,4 +1,4 @@
-//! What a stopped node has on its disk, and the request that it reads at its next start.
+//! Supports offline recovery: inspects a stopped node's log, and stores a recovery request for its next startup.
 
 use crate::io::StdDisk;
 use crate::log::{LogOptions, Unsealed};
@@ -11,21 +11,21 @@ use std::io::{self, Write};
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
-/// Name of the file with the request, and of the node record that consensusd gets of it.
+/// Name of the recovery request file, and of the node record in which consensusd receives it.
 pub const REQUEST: &str = "recover";
 
 /// The end of a group's log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct GroupEnd {
-    /// The group.
+    /// The group's id.
     pub group: GroupId,
-    /// Its last entry.
+    /// The last entry in the group's log.
     pub last: Option<LogPosition>,
     /// The last entry that was known to be committed.
     pub committed: Option<LogPosition>,
 }
 
-/// What the log of a stopped node has.
+/// A summary of a stopped node's log.
 #[derive(Clone, Debug)]
 pub struct Survey {
     /// The groups, in the order of their ids.
@@ -34,15 +34,15 @@ pub struct Survey {
     pub records: Vec<NodeRecord>,
 }
 
-/// Reads the log of a node that does not run. Nothing is written.
+/// Reads the log of a stopped node without modifying it.
 ///
 /// # Errors
-/// There is no log, or it is damaged.
+/// Returns an error if the log is missing or corrupt.
 pub fn survey(config: &Config) -> Result<Survey, String> {
     let dir = Path::new(&config.server.data_dir).join("log/shard-0");
     let failed = |error: &dyn std::fmt::Display| format!("{}: {error}", dir.display());
     if !dir.is_dir() {
-        return Err(failed(&"there is no log: the node has no data"));
+        return Err(failed(&"the log directory does not exist, so this node has no data"));
     }
     let mut disk = StdDisk::open(&dir).map_err(|error| failed(&error))?;
     let options =
@@ -61,14 +61,14 @@ fn path(data_dir: &Path) -> PathBuf {
     data_dir.join(REQUEST)
 }
 
-/// Leaves a request in the data directory of a node that does not run. It is there as a whole, or not at all.
+/// Atomically writes a recovery request to a stopped node's data directory.
 ///
 /// # Errors
-/// The disk.
+/// Returns an error if the file cannot be written or synced.
 pub fn leave_request(data_dir: &Path, value: &[u8]) -> io::Result<()> {
     let new = data_dir.join("recover.new");
     let mut file = File::create(&new)?;
-    // Whatever the umask of root is, the node has to read it.
+    // The node must be able to read the file regardless of root's umask.
     file.set_permissions(fs::Permissions::from_mode(0o644))?;
     file.write_all(value)?;
     file.sync_all()?;
@@ -76,25 +76,25 @@ pub fn leave_request(data_dir: &Path, value: &[u8]) -> io::Result<()> {
     File::open(data_dir)?.sync_all()
 }
 
-/// The request that was left in a data directory; `None`: there is none, or it cannot be read.
+/// Returns the recovery request in a data directory, or `None` if it is absent or unreadable.
 pub fn read_request(data_dir: &Path) -> Option<Vec<u8>> {
     fs::read(path(data_dir)).ok()
 }
 
-/// Takes a request back, for good.
+/// Durably removes the recovery request.
 ///
 /// # Errors
-/// The disk.
+/// Returns an error if the file cannot be removed or the directory cannot be synced.
 pub fn withdraw_request(data_dir: &Path) -> io::Result<()> {
     fs::remove_file(path(data_dir))?;
     File::open(data_dir)?.sync_all()
 }
 
-/// The request that was left in a data directory, as a node record; `None`: there is none. It stays there: consensusd knows which one it has carried
-/// out.
+/// Returns the recovery request in a data directory as a node record, if there is one. The file stays in place, because
+/// consensusd tracks which request it has executed.
 ///
 /// # Errors
-/// It cannot be read.
+/// Returns an error if the file exists but cannot be read.
 pub(crate) fn request(data_dir: &Path) -> io::Result<Option<NodeRecord>> {
     match fs::read(path(data_dir)) {
         Ok(value) => Ok(Some(NodeRecord { name: REQUEST.into(), value: Bytes::from(value) })),

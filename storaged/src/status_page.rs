@@ -1,7 +1,8 @@
-//! Shows the state machines and their disk on the status board.
+//! Publishes state digests and disk usage on the status page.
 //!
-//! A thread of its own, because its questions may wait for a disk that is busy, which must not pass for a daemon that hangs. State
-//! machines that never answer do: no write would end while they keep the leader.
+//! This has its own thread because its queries may block on a busy disk, which must not be mistaken for a hung daemon.
+//! State machines that never respond do count as a hang, because no write could complete while their node remained the
+//! leader.
 
 use crate::state::Store;
 use crate::{disk_error, io};
@@ -13,13 +14,13 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-/// How often the board is updated.
+/// Interval at which the status page is updated.
 const UPDATE_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Half a minute, in turns of the main thread.
+/// Number of main thread iterations without an update after which the state machines count as hung (30 seconds).
 const SILENT_TURNS_MAX: u32 = 600;
 
-/// The thread, which ends when this is dropped.
+/// A handle to the status thread, which exits when the handle is dropped.
 pub struct BoardStatus {
     _end: Sender<()>,
     updates: Arc<AtomicU64>,
@@ -28,7 +29,8 @@ pub struct BoardStatus {
 }
 
 impl BoardStatus {
-    /// Whether the state machines have answered in the last half minute, in turns of the main thread: the whole machine may have paused.
+    /// Returns whether the state machines have responded in the last 30 seconds. Time is counted in main thread
+    /// iterations, because the whole machine may have been paused.
     pub fn is_recent(&mut self) -> bool {
         let updates = self.updates.load(Ordering::Relaxed);
         self.silent_turns = if updates == self.last_updates { self.silent_turns + 1 } else { 0 };
@@ -37,10 +39,10 @@ impl BoardStatus {
     }
 }
 
-/// Starts the thread.
+/// Starts the status thread.
 ///
 /// # Errors
-/// The system gives no thread.
+/// Returns an error if the thread cannot be spawned.
 pub fn start(board: BoardWriter, store: Store, data_dir: PathBuf) -> std::io::Result<BoardStatus> {
     let (end, ended) = bounded::<()>(0);
     let updates = Arc::new(AtomicU64::new(0));
@@ -49,7 +51,7 @@ pub fn start(board: BoardWriter, store: Store, data_dir: PathBuf) -> std::io::Re
         let mut was_gone = false;
         loop {
             let is_gone = update(&board, &store, &data_dir);
-            // Once it may be missing for a moment, while somebody moves it.
+            // Tolerate a single miss, because an operator may be moving the directory.
             if was_gone && is_gone {
                 disk_error::record_deletion(&data_dir);
             }
@@ -72,20 +74,20 @@ pub(crate) fn update_space(board: &BoardWriter, store: &Store, data_dir: &Path) 
     let free = io::free_bytes(data_dir);
     let is_gone = matches!(&free, Err(error) if error.kind() == ErrorKind::NotFound);
     match free {
-        // 0 is what a board shows that nobody has written.
+        // On the status page, 0 means that the gauge has not been set.
         Ok(bytes) => board.set(Gauge::FreeBytes, bytes.max(1)),
-        // What was shown last stays; a fault of the disk ends the process.
+        // Keep the last published value. A disk fault makes the process exit.
         Err(error) => {
-            tracing::debug!(%error, "the free bytes of the disk are unknown");
+            tracing::debug!(%error, "cannot determine the free disk space");
             disk_error::record_fault(&error);
         }
     }
     is_gone
 }
 
-/// `true`: the data directory is not there.
+/// Publishes the digests and disk usage. Returns `true` if the data directory does not exist.
 fn update(board: &BoardWriter, store: &Store, data_dir: &Path) -> bool {
-    // A cell of the board has room for so many.
+    // A status page cell has space for 32 digests.
     let replicas = store.replicas().into_iter().take(32);
     let digests: Vec<GroupDigest> = replicas
         .filter_map(|(group, ..)| {

@@ -1,4 +1,5 @@
-//! Verifies the data directory of a stopped node: the log, each file of the state, and that both fit each other. Nothing is written to it.
+//! Verifies a stopped node's data directory without modifying it. Checks the log, each state file, and their
+//! consistency with each other.
 
 use crate::consistency;
 use crate::exit::Ended;
@@ -13,37 +14,37 @@ use mareedb_ipc::wire::GroupId;
 use mareedb_ipc::wire::lasting::tamperlock::Head;
 use std::path::Path;
 
-/// Bytes of entries that are read from the log at once.
+/// Maximum size of the entries in one log read.
 const ENTRIES_BYTES: usize = 1 << 20;
 
-/// Something that is wrong.
+/// A problem found during verification.
 #[derive(Clone, Debug)]
 pub struct Finding {
-    /// The code with which a node ends that meets it.
+    /// The code with which a node exits when it encounters the problem.
     pub exit: ExitCode,
-    /// The file, the place in it, and what is wrong.
+    /// A description of the problem, including the file and the location in it.
     pub text: String,
 }
 
-/// A replica whose state fits its own record and the log.
+/// A replica whose state matches its own metadata and the log.
 #[derive(Clone, Debug)]
 pub struct Verified {
-    /// Its group.
+    /// The replica's group.
     pub group: GroupId,
-    /// The last entry that its files hold.
+    /// Index of the last entry that is persisted in the replica's files.
     pub applied: u64,
-    /// Its chain up to there; `None`: it has none.
+    /// The chain head at that entry, or `None` if the replica has no chain.
     pub head: Option<Head>,
-    /// Entries of the log that were compared with their leaves.
+    /// Number of log entries that were compared with their leaves.
     pub entries: u64,
 }
 
-/// What was found.
+/// The result of verifying a data directory.
 #[derive(Clone, Debug, Default)]
 pub struct Report {
     /// The replicas without a finding.
     pub verified: Vec<Verified>,
-    /// Empty: all is well.
+    /// The problems found. The list is empty if the directory is intact.
     pub findings: Vec<Finding>,
 }
 
@@ -55,7 +56,8 @@ impl Report {
     }
 }
 
-/// Verifies a data directory whose lock the caller holds. `reading` gets each file or folder before it is read.
+/// Verifies a data directory whose lock the caller holds. Calls `on_read` with each file or directory before reading
+/// it.
 pub fn verify(config: &Config, reading: &dyn Fn(&Path)) -> Report {
     let mut report = Report::default();
     let data_dir = Path::new(&config.server.data_dir);
@@ -65,7 +67,7 @@ pub fn verify(config: &Config, reading: &dyn Fn(&Path)) -> Report {
     let options = store_options(config);
     let damaged = verify_tables(&options.dir, reading).unwrap_or_else(|error| vec![error]);
     if !damaged.is_empty() {
-        // Reading their pairs would only tell the same again.
+        // Reading the key-value pairs would only report the same corruption again.
         damaged.into_iter().for_each(|error| report.add(error));
         return report;
     }
@@ -116,7 +118,7 @@ pub fn verify(config: &Config, reading: &dyn Fn(&Path)) -> Report {
 
 fn read_log(config: &Config, dir: &Path) -> Result<Unsealed, Ended> {
     let key = dir.join("key");
-    // Reading a log without one would make it.
+    // Reading a log that has no key file would create one.
     if key.try_exists().is_ok_and(|is_there| !is_there) {
         let what = format!("log damaged: {} is missing", key.display());
         return Err(Ended::Failed(ExitCode::LogDamaged, what));
@@ -128,7 +130,7 @@ fn read_log(config: &Config, dir: &Path) -> Result<Unsealed, Ended> {
     read.map_err(|error| log_failure(&disk, dir, error))
 }
 
-/// Names the file.
+/// Converts a log error into an exit reason that names the affected file.
 fn log_failure(disk: &StdDisk, dir: &Path, error: LogError) -> Ended {
     let path = match &error {
         LogError::Damaged { segment, .. } | LogError::Newer { segment, .. } => disk.path(*segment),

@@ -1,4 +1,4 @@
-//! A storaged in a process of its own, to which this process appends as consensusd does.
+//! Runs storaged in a child process and appends to its log as consensusd does.
 
 use crate::report::{Figure, percentile};
 use bytes::Bytes;
@@ -15,12 +15,12 @@ use std::path::Path;
 use std::process::{Child, Command};
 use std::time::{Duration, Instant};
 
-/// How long a run warms up before it measures.
+/// Warm-up time before a run starts measuring.
 const WARM_UP: Duration = Duration::from_millis(100);
-/// With more bytes of entries the log is truncated, so that segments are used again, as on a node that has run for a while. Otherwise new
-/// ones would be made during the measurement.
+/// Size of the appended entries above which the log is truncated. Segments are then recycled, as on a long-running
+/// node, instead of being created during the measurement.
 const KEPT_BYTES: usize = 4 << 20;
-/// How often storaged shows its latencies.
+/// Interval at which storaged publishes its latencies.
 const SHOW_INTERVAL: Duration = Duration::from_millis(500);
 
 pub struct Appender {
@@ -36,17 +36,17 @@ pub struct Appender {
 
 impl Drop for Appender {
     fn drop(&mut self) {
-        // Before its directory is removed.
+        // Stop the child before its directory is removed.
         let _ = self.child.kill();
         let _ = self.child.wait();
     }
 }
 
 impl Appender {
-    /// Starts storaged with its data in this directory.
+    /// Starts storaged with `dir` as its data directory.
     pub fn start(dir: &Path) -> Appender {
         let mut config = Config::default();
-        dir.to_str().expect("a path in UTF-8").clone_into(&mut config.server.data_dir);
+        dir.to_str().expect("the path should be valid UTF-8").clone_into(&mut config.server.data_dir);
         let ipc = &config.ipc;
         let topology = Topology {
             shards: 1,
@@ -60,7 +60,7 @@ impl Appender {
                 may_keep: true,
             },
         };
-        let text = serde_json::to_string(&config).expect("a configuration is plain data");
+        let text = serde_json::to_string(&config).expect("the configuration is always serializable");
         let node = NodeInProcess::new(topology, &text);
         let mut inheritance = node.attach(Role::Consensus);
         let plan = node.memory().plan(Role::Storage, &Extras::default());
@@ -68,15 +68,15 @@ impl Appender {
             for fd in &plan.fds {
                 // SAFETY: `node` owns the descriptors of its plan and outlives this closure.
                 let fd = unsafe { BorrowedFd::borrow_raw(*fd) };
-                fcntl(fd, FcntlArg::F_SETFD(flags)).expect("a descriptor is passed on");
+                fcntl(fd, FcntlArg::F_SETFD(flags)).expect("failed to set the descriptor flags");
             }
         };
-        // Nothing else starts a process meanwhile.
+        // No other process is spawned while the descriptors are inheritable.
         pass(FdFlag::empty());
-        let child = Command::new(std::env::current_exe().expect("this executable"))
+        let child = Command::new(std::env::current_exe().expect("failed to locate the current executable"))
             .env(plan.env.0, plan.env.1)
             .spawn()
-            .expect("a process");
+            .expect("failed to spawn storaged");
         pass(FdFlag::FD_CLOEXEC);
         let mut appender = Appender {
             child,
@@ -100,29 +100,29 @@ impl Appender {
     }
 
     fn send(&mut self, message: &ToStorage) -> u64 {
-        self.sender.try_send(message).expect("the ring is whole").expect("the ring has room for all that is ever open")
+        self.sender.try_send(message).expect("the ring should not be corrupt").expect("the ring should have space for all in-flight appends")
     }
 
     /// Waits until the head has passed `end`, and returns the head.
     fn wait_for(&mut self, end: u64) -> u64 {
         loop {
-            let head = self.sender.head().expect("the ring is whole");
+            let head = self.sender.head().expect("the ring should not be corrupt");
             if head >= end {
                 break head;
             }
-            if self.sender.arm_progress(head).expect("the ring is whole")
+            if self.sender.arm_progress(head).expect("the ring should not be corrupt")
                 && !self.bell.wait(Some(Duration::from_secs(10)))
             {
-                panic!("storaged is gone: {:?}", self.child.try_wait());
+                panic!("storaged is not responding: {:?}", self.child.try_wait());
             }
-            // Answers that are not needed.
-            while let Some((_, end)) = self.receiver.try_recv_encoded().expect("the ring is whole") {
+            // Discard the responses.
+            while let Some((_, end)) = self.receiver.try_recv_encoded().expect("the ring should not be corrupt") {
                 self.receiver.release(end);
             }
         }
     }
 
-    /// Sends one append and returns the end of its record.
+    /// Sends one append and returns the ring position at which its message ends.
     fn append(&mut self, body: &Bytes) -> u64 {
         let group = FIRST_DATA_GROUP;
         if self.kept > KEPT_BYTES {
@@ -137,7 +137,7 @@ impl Appender {
         self.send(&ToStorage::Append { group, entries: vec![entry] })
     }
 
-    /// Keeps so many appends open for a while.
+    /// Keeps `concurrent` appends of `bytes` bytes in flight, and measures them for `time`.
     pub fn run(&mut self, concurrent: usize, bytes: usize, time: Duration) -> Figure {
         let body = Bytes::from(vec![b'v'; bytes]);
         let mut open: VecDeque<(u64, Instant)> = VecDeque::with_capacity(concurrent);
@@ -176,7 +176,7 @@ impl Appender {
         let flushes = self.board.get(Gauge::Flushes) - flushes;
         let last = open.back().map_or(0, |(end, _)| *end);
         self.wait_for(last);
-        // So that the latencies on the board are those of this run.
+        // Wait until the status page shows the latencies of this run.
         std::thread::sleep(SHOW_INTERVAL);
         Figure {
             rate: done as f64 / elapsed.as_secs_f64(),

@@ -1,10 +1,12 @@
-//! Durable appends a second: `cargo bench -p mareedb-storaged --bench log [-- --repeat N --ms N -o json]`.
+//! Measures durable appends per second: `cargo bench -p mareedb-storaged --bench log [-- --repeat N --ms N -o json]`.
 //!
-//! A real storaged, in a process of its own, on a directory of the current file system; this process is its consensusd. So
-//! many appends are kept open: each is a message with one entry on the log ring, and is done when the ring's head has passed
-//! it, which is the product's acknowledgement. Beside it, in the same run and on the same file system, the disk alone: one
-//! write after the other, O_DSYNC and O_DIRECT, of as many bytes as a batch with one such entry takes, into a file that was
-//! written before. A repetition runs all cases before the next one begins.
+//! A real storaged runs in a child process on the current file system, and this process acts as its consensusd. A fixed
+//! number of appends is kept in flight. Each is a message with one entry on the log ring, and completes when the ring's
+//! head passes it, which is how storaged acknowledges it.
+//!
+//! As a baseline, the same run measures the raw disk on the same file system: sequential O_DSYNC and O_DIRECT writes to
+//! a pre-written file, each the size of a batch with one entry. Each repetition runs all cases before the next one
+//! starts.
 
 mod appender;
 mod raw;
@@ -18,7 +20,7 @@ use std::io::Write;
 use std::process::ExitCode;
 use std::time::Duration;
 
-/// Bytes of an entry, and of the blocks of a batch that holds one.
+/// Pairs of an entry size and the on-disk size of a batch with one such entry, in bytes.
 const SIZES: [(usize, usize); 2] = [(256, 4096), (16 << 10, 20 << 10)];
 const CONCURRENT: [usize; 4] = [1, 8, 64, 512];
 
@@ -34,17 +36,17 @@ impl Arguments {
         let mut arguments = Arguments { repeat: 5, time: Duration::from_millis(500), json: false, only: None };
         let mut words = std::env::args().skip(1);
         while let Some(word) = words.next() {
-            let mut value = || words.next().ok_or(format!("{word}: a value is missing"));
+            let mut value = || words.next().ok_or(format!("{word} requires a value"));
             let number = |text: String| text.parse().map_err(|error| format!("{word} {text}: {error}"));
             match word.as_str() {
-                // What `cargo bench` adds.
+                // `cargo bench` adds this flag.
                 "--bench" => {}
                 "--repeat" => arguments.repeat = number(value()?)?,
                 "--ms" => arguments.time = Duration::from_millis(number(value()?)? as u64),
                 "--only" => arguments.only = Some(number(value()?)?),
                 "-o" | "--output" => arguments.json = value()? == "json",
                 _ => {
-                    return Err(format!("{word}: known are --repeat N, --ms N, --only CONCURRENT, -o json"));
+                    return Err(format!("unknown option {word}; use --repeat N, --ms N, --only CONCURRENT or -o json"));
                 }
             }
         }
@@ -56,7 +58,7 @@ fn main() -> ExitCode {
     if Inheritance::present() {
         let exit = match Inheritance::from_env() {
             Ok(inheritance) => {
-                let config = serde_json::from_str(inheritance.config_json()).expect("a configuration");
+                let config = serde_json::from_str(inheritance.config_json()).expect("failed to parse the configuration");
                 mareedb_storaged::run(inheritance, &config).code()
             }
             Err(_) => 1,
@@ -66,20 +68,20 @@ fn main() -> ExitCode {
     let text = match Arguments::parse() {
         Ok(arguments) => measure(&arguments),
         Err(why) => {
-            // Nothing else could be done about it.
+            // A failed write to standard error cannot be reported.
             let _ = writeln!(std::io::stderr(), "{why}");
             return ExitCode::FAILURE;
         }
     };
-    std::io::stdout().write_all(text.as_bytes()).expect("standard output");
+    std::io::stdout().write_all(text.as_bytes()).expect("failed to write to standard output");
     ExitCode::SUCCESS
 }
 
 fn measure(arguments: &Arguments) -> String {
-    let dir = tempfile::tempdir_in(".").expect("a directory on the disk");
+    let dir = tempfile::tempdir_in(".").expect("failed to create a temporary directory");
     let mut appender = Appender::start(&dir.path().join("node"));
     let mut raws = SIZES.map(|(_, blocks)| Raw::create(&dir.path().join("raw"), blocks));
-    // Segments are made, caches filled.
+    // Warm up, so that segments exist and caches are filled.
     for _ in 0..2 {
         appender.run(64, SIZES[0].0, arguments.time);
     }

@@ -1,4 +1,4 @@
-//! Writes to the disk alone.
+//! Measures raw disk writes as a baseline.
 
 use crate::report::{Figure, percentile};
 use std::fs::File;
@@ -6,13 +6,13 @@ use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-/// As large as a segment.
+/// Size of the test file, which equals that of a segment.
 const FILE_BYTES: usize = 16 << 20;
 const ALIGNED: usize = 4096;
-/// How long a run warms up before it measures.
+/// Warm-up time before a run starts measuring.
 const WARM_UP: Duration = Duration::from_millis(50);
 
-/// A file that was written before.
+/// A pre-written file that the benchmark overwrites.
 pub struct Raw {
     file: File,
     buffer: Vec<u8>,
@@ -21,24 +21,24 @@ pub struct Raw {
 }
 
 impl Raw {
-    /// For writes of so many bytes.
+    /// Creates and fills a file for writes of `bytes` bytes each.
     pub fn create(prefix: &Path, bytes: usize) -> Raw {
         let path = prefix.with_extension(bytes.to_string());
-        let whole = File::create(&path).expect("a file");
+        let whole = File::create(&path).expect("failed to create the file");
         let zeros = vec![0; 1 << 20];
         for at in (0..FILE_BYTES).step_by(zeros.len()) {
-            whole.write_all_at(&zeros, at as u64).expect("the disk");
+            whole.write_all_at(&zeros, at as u64).expect("failed to fill the file");
         }
-        whole.sync_all().expect("the disk");
+        whole.sync_all().expect("failed to sync the file");
         let file = File::options()
             .write(true)
             .custom_flags(libc::O_DSYNC | libc::O_DIRECT)
             .open(&path)
-            .expect("a file for direct writes");
+            .expect("failed to open the file for direct I/O");
         Raw { file, buffer: vec![b'r'; bytes + ALIGNED], bytes, next: 0 }
     }
 
-    /// Writes one block after the other for a while.
+    /// Writes blocks sequentially, and measures them for `time`.
     pub fn run(&mut self, time: Duration) -> Figure {
         let start = self.buffer.as_ptr().align_offset(ALIGNED);
         let began = Instant::now();
@@ -55,10 +55,10 @@ impl Raw {
             if self.next + self.bytes > FILE_BYTES {
                 self.next = 0;
             }
-            // No two writes are the same.
+            // Vary the content between writes.
             self.buffer[start] = self.buffer[start].wrapping_add(1);
             let block = &self.buffer[start..start + self.bytes];
-            self.file.write_all_at(block, self.next as u64).expect("the disk");
+            self.file.write_all_at(block, self.next as u64).expect("failed to write a block");
             self.next += self.bytes;
             if first.is_some() {
                 took.push(u64::try_from(now.elapsed().as_nanos()).unwrap_or(u64::MAX));

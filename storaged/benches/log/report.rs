@@ -3,12 +3,12 @@
 use serde_json::json;
 use std::fmt::Write;
 
-/// A case that is measured.
+/// A benchmark case.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Case {
-    /// Writes to the disk alone, beside entries of this size.
+    /// Raw disk writes of `blocks` bytes, the baseline for entries of `bytes` bytes.
     Raw { bytes: usize, blocks: usize },
-    /// Appends, so many at a time.
+    /// Log appends, with `concurrent` of them in flight.
     Append { bytes: usize, concurrent: usize },
 }
 
@@ -30,19 +30,19 @@ impl Case {
 /// The measurements of a run.
 #[derive(Clone, Copy, Debug)]
 pub struct Figure {
-    /// Appends, or writes, a second.
+    /// Appends or raw writes per second.
     pub rate: f64,
     /// Median latency of an append.
     pub p50_us: f64,
-    /// 99th percentile of the latency of an append.
+    /// 99th percentile latency of an append.
     pub p99_us: f64,
-    /// Appends in a write of the log.
+    /// Average number of appends per log write.
     pub per_write: f64,
     /// Median latency of a write, as the shard sees it.
     pub write_p50_us: f64,
 }
 
-/// From nanoseconds to microseconds.
+/// Returns a percentile of nanosecond samples, in microseconds.
 pub fn percentile(took: &mut [u64], percent: usize) -> f64 {
     took.sort_unstable();
     let last = took.len().saturating_sub(1);
@@ -61,7 +61,7 @@ fn spread(figures: &[Figure], of: impl Fn(&Figure) -> f64) -> Spread {
     Spread { median: values[(values.len() - 1) / 2], min: values[0], max: values[values.len() - 1] }
 }
 
-/// The median of the repetitions' ratios: what changes between them stays out of it.
+/// Returns the median of the per-repetition throughput ratios, which cancels out drift between repetitions.
 fn ratio(figures: &[(Case, Vec<Figure>)], of: &[Figure], to: impl Fn(Case) -> bool) -> Option<f64> {
     let (_, base) = figures.iter().find(|(case, _)| to(*case))?;
     let mut ratios: Vec<f64> = of.iter().zip(base).map(|(a, b)| a.rate / b.rate).collect();
@@ -81,11 +81,10 @@ fn to_one(figures: &[(Case, Vec<Figure>)], case: Case, of: &[Figure]) -> Option<
     ratio(figures, of, |base| base == one)
 }
 
-/// As a Markdown table.
+/// Formats all cases as a Markdown table.
 pub fn table(figures: &[(Case, Vec<Figure>)]) -> String {
     let mut out = String::from(
-        "| bytes | | a second | least to most | MB/s | p50 us | p99 us | a write, p50 us | appends a write | to the disk alone | to one at a time |\n\
-         |---|---|---|---|---|---|---|---|---|---|---|\n",
+        "| bytes | | ops/s | min to max | MB/s | p50 us | p99 us | write p50 us | appends per write | vs. raw disk | vs. one at a time |\n|---|---|---|---|---|---|---|---|---|---|---|\n",
     );
     let shown = |ratio: Option<f64>| ratio.map_or(String::new(), |ratio| format!("{ratio:.2}"));
     for (case, of) in figures {
@@ -114,7 +113,7 @@ pub fn table(figures: &[(Case, Vec<Figure>)]) -> String {
     out
 }
 
-/// All cases as JSON.
+/// Formats all cases as JSON.
 pub fn json(figures: &[(Case, Vec<Figure>)]) -> String {
     let rows: Vec<_> = figures
         .iter()
@@ -133,5 +132,5 @@ pub fn json(figures: &[(Case, Vec<Figure>)]) -> String {
             })
         })
         .collect();
-    serde_json::to_string_pretty(&rows).expect("figures are plain data") + "\n"
+    serde_json::to_string_pretty(&rows).expect("measurements are always serializable") + "\n"
 }

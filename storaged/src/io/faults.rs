@@ -1,13 +1,13 @@
-//! Disk faults that tests of whole nodes inject through a file. Only in executables with the feature `faults`.
+//! Disk faults that system tests inject through a file. Compiled only with the `faults` feature.
 //!
-//! The file `faults` in the data directory has a line for each fault, and is read before each write:
+//! The file `faults` in the data directory lists one fault per line, and is read before each write:
 //!
-//! - `delay_ms=N`: a write of the log takes so much longer.
-//! - `fail_write`: a write of the log fails with EIO, and is not made.
-//! - `fail_create`: no segment can be made, ENOSPC.
-//! - `room=N`: so many bytes are free for segments.
-//! - `tear`: of a write of the log the first half is made, then the process is gone.
-//! - `lose`: a write of the log is not made, and the process is gone.
+//! - `delay_ms=N`: each log write is delayed by N milliseconds.
+//! - `fail_write`: a log write fails with EIO and writes nothing.
+//! - `fail_create`: creating a segment fails with ENOSPC.
+//! - `room=N`: N bytes are free for segments.
+//! - `tear`: the process dies after the first half of a log write.
+//! - `lose`: the process dies just before a log write.
 
 use std::fs;
 use std::io;
@@ -17,17 +17,17 @@ use std::time::Duration;
 /// The injected faults.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct DiskFaults {
-    /// Pause before each write of the log.
+    /// Delay before each log write.
     pub delay: Duration,
-    /// Writes fail: EIO.
+    /// Whether log writes fail with EIO.
     pub fail_write: bool,
-    /// Creating segments fails: ENOSPC.
+    /// Whether creating a segment fails with ENOSPC.
     pub fail_create: bool,
-    /// Free bytes, if not those of the disk.
+    /// Overrides the free space of the disk, in bytes.
     pub room: Option<u64>,
-    /// Half of a write, then the process dies.
+    /// Whether the process dies halfway through a write.
     pub tear: bool,
-    /// Nothing of a write, then the process dies.
+    /// Whether the process dies just before a write.
     pub lose: bool,
 }
 
@@ -54,26 +54,26 @@ pub fn injected(log_dir: &Path) -> DiskFaults {
     faults
 }
 
-/// Writes `faults.acted`, by which a test knows that the fault took effect.
+/// Creates `faults.acted` to notify the test that the fault took effect.
 pub fn report_effect(log_dir: &Path) {
     // The test may have removed the directory.
     let _ = fs::write(file(log_dir).with_extension("acted"), b"");
 }
 
-/// The error of a device that fails.
+/// Returns EIO, the error of a failing device.
 pub fn eio() -> io::Error {
     io::Error::from_raw_os_error(libc::EIO)
 }
 
-/// Ends the process by SIGKILL, as when the machine loses power.
+/// Kills this process with SIGKILL to simulate a power loss.
 pub fn kill_self() -> ! {
     loop {
-        // Nothing is left to do when this fails but to try again.
+        // The loop retries on failure.
         let _ = nix::sys::signal::raise(nix::sys::signal::Signal::SIGKILL);
     }
 }
 
-/// `log_dir` is `DATA/log/shard-N`.
+/// Returns the path of the `faults` file, given a `log_dir` of the form `DATA/log/shard-N`.
 fn file(log_dir: &Path) -> PathBuf {
     let data = log_dir.ancestors().nth(2).unwrap_or(log_dir);
     data.join("faults")

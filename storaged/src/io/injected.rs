@@ -1,4 +1,5 @@
-//! Free bytes and failing syncs that a unit test injects, for its thread, while it holds the guard.
+//! Lets a unit test override the free disk space and make syncs fail. An override applies to the test's thread until
+//! its guard is dropped.
 
 use std::cell::Cell;
 use std::io;
@@ -8,12 +9,12 @@ thread_local! {
     static SYNC_ERROR: Cell<Option<i32>> = const { Cell::new(None) };
 }
 
-/// The injected number of free bytes.
+/// Returns the injected number of free bytes, if any.
 pub(super) fn free_bytes() -> Option<u64> {
     FREE_BYTES.get()
 }
 
-/// Fails as a directory's sync is to fail.
+/// Returns the injected error for directory syncs, if any.
 pub(super) fn dir_sync() -> io::Result<()> {
     match SYNC_ERROR.get() {
         Some(code) => Err(io::Error::from_raw_os_error(code)),
@@ -21,7 +22,7 @@ pub(super) fn dir_sync() -> io::Result<()> {
     }
 }
 
-/// While it is held, disks have so many free bytes.
+/// A guard that overrides the free disk space.
 pub(crate) struct FreeBytes(());
 
 impl FreeBytes {
@@ -37,7 +38,7 @@ impl Drop for FreeBytes {
     }
 }
 
-/// While it is held, syncs of directories fail.
+/// A guard that makes directory syncs fail.
 pub(crate) struct FailingSync(());
 
 impl FailingSync {

@@ -1,7 +1,7 @@
-//! The log's files, behind a trait: the simulation brings a disk that loses what was not made durable.
+//! Abstracts the log's files behind a trait, so that the simulation can supply a disk that loses unsynced data.
 //!
-//! All calls here block: they run at start, on a shard's threads, and in tests. The hot path, a durable write of a batch, is in
-//! [`crate::shard`], over io_uring. In both, a write that has returned is durable.
+//! All calls in this module block. They run at startup, on a shard's worker threads, and in tests. The hot path, which
+//! writes batches over io_uring, is in [`crate::shard`]. On both paths, a write is durable when it returns.
 
 #[cfg(feature = "faults")]
 pub mod faults;
@@ -17,84 +17,86 @@ use std::fs::File;
 use std::io;
 use std::path::Path;
 
-/// Free bytes on the disk of a directory.
+/// Returns the number of free bytes on the file system that contains `dir`.
 ///
 /// # Errors
-/// The disk.
+/// Returns an error if the file system cannot be queried.
 pub fn free_bytes(dir: &Path) -> io::Result<u64> {
     #[cfg(test)]
     if let Some(bytes) = injected::free_bytes() {
         return Ok(bytes);
     }
     let stat = nix::sys::statvfs::statvfs(dir)?;
-    #[allow(clippy::useless_conversion, reason = "its width differs between systems")]
+    #[allow(clippy::useless_conversion, reason = "the integer width differs between platforms")]
     Ok(u64::from(stat.blocks_available()) * u64::from(stat.fragment_size()))
 }
 
-/// Makes the file names in a directory durable.
+/// Makes the entries of a directory durable.
 ///
 /// # Errors
-/// The disk.
+/// Returns an error if the directory cannot be opened or synced.
 pub fn sync_dir(dir: &Path) -> io::Result<()> {
     #[cfg(test)]
     injected::dir_sync()?;
     File::open(dir)?.sync_all()
 }
 
-/// Files of one log.
+/// The files of one log.
 pub trait Disk {
-    /// The key of the log, drawn and made durable if there is none and no segment either.
+    /// Returns the log's key. If there is neither a key nor a segment, generates a key and stores it durably.
     ///
     /// # Errors
-    /// The disk; or segments are there whose key is gone or damaged, which is [`io::ErrorKind::InvalidData`].
+    /// Returns [`io::ErrorKind::InvalidData`] if the key is corrupt, or is missing although segments exist. Other I/O
+    /// errors are passed on.
     fn key(&mut self) -> io::Result<u64>;
-    /// Numbers of all segments, in no order.
+    /// Returns the numbers of all segments, in no particular order.
     ///
     /// # Errors
-    /// The disk.
+    /// Returns an error if the directory cannot be listed.
     fn segments(&self) -> io::Result<Vec<u64>>;
     /// Reads part of a segment.
     ///
     /// # Errors
-    /// The disk, or the segment is shorter.
+    /// Returns an error if the read fails or extends past the end of the segment.
     fn read_at(&self, segment: u64, offset: u64, bytes: usize) -> io::Result<Vec<u8>>;
-    /// Creates a segment of this size, written once from end to end, durably. It is there whole or not at all.
+    /// Atomically and durably creates a zero-filled segment of the given size.
     ///
     /// # Errors
-    /// The disk.
+    /// Returns an error if the disk is full or the file cannot be written.
     fn create(&mut self, segment: u64, bytes: u64) -> io::Result<()>;
-    /// Renames the file of a segment that nobody needs to that of another one, durably. Its content stays.
+    /// Durably renames an obsolete segment's file to the segment number `to`, keeping its content.
     ///
     /// # Errors
-    /// The disk.
+    /// Returns an error if the rename or the directory sync fails.
     fn rename(&mut self, segment: u64, to: u64) -> io::Result<()>;
-    /// Removes a segment, durably.
+    /// Durably deletes a segment.
     ///
     /// # Errors
-    /// The disk.
+    /// Returns an error if the deletion or the directory sync fails.
     fn delete(&mut self, segment: u64) -> io::Result<()>;
-    /// The size of a segment's file.
+    /// Returns the size of a segment's file.
     ///
     /// # Errors
-    /// The disk.
+    /// Returns an error if the file's metadata cannot be read.
     fn bytes(&self, segment: u64) -> io::Result<u64>;
-    /// Hints that a segment may be read soon, so that the system reads it ahead. Does not wait.
+    /// Asks the operating system to read ahead a segment that may be needed soon. Does not wait for the read.
     fn expect_read(&self, segment: u64) {
         let _ = segment;
     }
-    /// Writes to the file `end`, durably, that this batch was acknowledged (LOG-10). On a full disk an earlier one may stay there.
+    /// Durably records in the `end` file that `batch` was acknowledged (LOG-10). On a full disk, the file may keep an
+    /// earlier batch.
     ///
     /// # Errors
-    /// The disk.
+    /// Returns an error if the write fails for a reason other than a full disk.
     fn remember(&mut self, batch: u64) -> io::Result<()>;
-    /// The batch that the file `end` names; 0 if there is none.
+    /// Returns the batch recorded in the `end` file, or 0 if there is none.
     ///
     /// # Errors
-    /// The disk.
+    /// Returns an error if the file exists but cannot be read.
     fn remembered(&self) -> io::Result<u64>;
-    /// Writes durably.
+    /// Durably writes `bytes` to a segment.
     ///
     /// # Errors
-    /// The disk.
+    /// Returns an error if the segment cannot be opened or written.
     fn write(&mut self, segment: u64, offset: u64, bytes: &[u8]) -> io::Result<()>;
 }

@@ -1,4 +1,5 @@
-//! A simulated disk that crashes, fails, fills up and rots. A crash keeps what was durable, and any sectors of what was not.
+//! A simulated disk that can crash, fail, fill up and suffer bit rot. A crash preserves all durable data and an
+//! arbitrary subset of the other sectors.
 
 use super::Disk;
 use std::cell::Cell;
@@ -7,29 +8,31 @@ use std::io;
 
 const SECTOR: usize = 512;
 
-/// Segments in memory. Writes through [`Disk::write`] are durable; writes through [`SimDisk::start`] are in flight until
-/// [`SimDisk::finish`], and a crash leaves any of their sectors, in any order. Faults: [`SimDisk::crash_in`] stops the machine in the
-/// middle of a call, [`SimDisk::fail_in`] lets a call fail, and [`SimDisk::limit`] fills the disk.
+/// An in-memory disk with fault injection.
+///
+/// Writes through [`Disk::write`] are durable. Writes through [`SimDisk::start`] are in flight until
+/// [`SimDisk::finish`], and a crash preserves an arbitrary subset of their sectors. [`SimDisk::crash_in`] stops the
+/// machine in the middle of a call, [`SimDisk::fail_in`] makes a call fail, and [`SimDisk::limit`] limits the capacity.
 #[derive(Clone, Debug, Default)]
 pub struct SimDisk {
     files: BTreeMap<u64, Vec<u8>>,
     in_flight: BTreeMap<u64, (u64, u64, Vec<u8>)>,
     last_write: u64,
     seed: u64,
-    /// Changing calls until the machine stops.
+    /// Number of mutating calls left before the machine stops.
     calls_to_stop: Option<u64>,
     stopped: bool,
-    /// Changing calls until one fails.
+    /// Number of mutating calls left before one fails.
     calls_to_failure: Option<u64>,
-    /// Reads until one fails.
+    /// Number of reads left before one fails.
     reads_to_failure: Cell<Option<u64>>,
-    /// Bytes that all segments may take.
+    /// Maximum total size of all segments, in bytes.
     capacity: Option<u64>,
-    /// Content of the file `end`.
+    /// Content of the `end` file.
     remembered: u64,
 }
 
-/// How a changing call goes. One that fails may have done a part of its work.
+/// The outcome of a mutating call. A failed call may have taken partial effect.
 enum CallResult {
     Done,
     Failed(io::Error),
@@ -49,43 +52,45 @@ impl CallResult {
 }
 
 impl SimDisk {
-    /// An empty disk whose crashes follow from `seed`.
+    /// Creates an empty disk whose crash behaviour is determined by `seed`.
     pub fn new(seed: u64) -> SimDisk {
         SimDisk { seed: seed.wrapping_mul(2) | 1, ..SimDisk::default() }
     }
 
-    /// Stops the machine in the middle of a changing call, after so many others. All calls fail from there until [`SimDisk::crash`].
+    /// Stops the machine during a mutating call, after `calls` of them have completed. All later ones fail until
+    /// [`SimDisk::crash`].
     pub fn crash_in(&mut self, calls: u64) {
         self.calls_to_stop = Some(calls);
     }
 
-    /// Lets a changing call fail with EIO, after so many others. It may have done a part of its work.
+    /// Makes a mutating call fail with EIO, after `calls` of them have completed. The failed call may take partial
+    /// effect.
     pub fn fail_in(&mut self, calls: u64) {
         self.calls_to_failure = Some(calls);
     }
 
-    /// Lets a read fail with EIO, after so many others.
+    /// Makes a read fail with EIO, after `reads` reads have completed.
     pub fn fail_read_in(&mut self, reads: u64) {
         self.reads_to_failure.set(Some(reads));
     }
 
-    /// Takes back the faults that are to come.
+    /// Cancels all scheduled faults.
     pub fn heal(&mut self) {
         (self.calls_to_failure, self.calls_to_stop) = (None, None);
         self.reads_to_failure.set(None);
     }
 
-    /// Sets the capacity in bytes, which counts when segments are created.
+    /// Sets the capacity in bytes. It is enforced when segments are created or renamed.
     pub fn limit(&mut self, bytes: Option<u64>) {
         self.capacity = bytes;
     }
 
-    /// Bytes of all segments.
+    /// Returns the total size of all segments.
     pub fn taken(&self) -> u64 {
         self.files.values().map(|file| file.len() as u64).sum()
     }
 
-    /// How a changing call goes.
+    /// Counts a mutating call and determines its outcome.
     fn change(&mut self) -> io::Result<CallResult> {
         if self.stopped {
             return Err(stopped());
@@ -103,7 +108,7 @@ impl SimDisk {
         Ok(CallResult::Done)
     }
 
-    /// The next pseudo-random number below `bound` (xorshift64*).
+    /// Returns the next pseudo-random number below `bound` (xorshift64*).
     pub fn random(&mut self, bound: u64) -> u64 {
         self.seed ^= self.seed >> 12;
         self.seed ^= self.seed << 25;
@@ -111,33 +116,33 @@ impl SimDisk {
         self.seed.wrapping_mul(0x2545_F491_4F6C_DD1D) % bound.max(1)
     }
 
-    /// Starts a write.
+    /// Starts a write and returns its id.
     pub fn start(&mut self, segment: u64, offset: u64, bytes: &[u8]) -> u64 {
         self.last_write += 1;
         self.in_flight.insert(self.last_write, (segment, offset, bytes.to_vec()));
         self.last_write
     }
 
-    /// Ends a write: it is durable.
+    /// Completes an in-flight write, which makes it durable.
     pub fn finish(&mut self, write: u64) {
         if let Some((segment, offset, bytes)) = self.in_flight.remove(&write) {
             self.put(segment, offset, &bytes);
         }
     }
 
-    /// Fails a write: any sectors of it are there.
+    /// Fails an in-flight write, leaving an arbitrary subset of its sectors on the disk.
     pub fn fail(&mut self, write: u64) {
         if let Some((segment, offset, bytes)) = self.in_flight.remove(&write) {
             self.tear(segment, offset, &bytes);
         }
     }
 
-    /// The numbers of the writes in flight.
+    /// Returns the ids of the in-flight writes.
     pub fn in_flight(&self) -> Vec<u64> {
         self.in_flight.keys().copied().collect()
     }
 
-    /// Restarts the machine: of each write in flight any sectors are there.
+    /// Restarts the machine, leaving an arbitrary subset of the sectors of each in-flight write on the disk.
     pub fn crash(&mut self) {
         self.heal();
         self.stopped = false;
@@ -214,7 +219,7 @@ impl Disk for SimDisk {
     }
     fn rename(&mut self, segment: u64, to: u64) -> io::Result<()> {
         if self.capacity.is_some_and(|capacity| self.taken() >= capacity) {
-            // A file system that copies on write needs room even for that.
+            // A copy-on-write file system needs free space even for a rename.
             return Err(io::ErrorKind::StorageFull.into());
         }
         let result = self.change()?;

@@ -1,4 +1,4 @@
-//! A [`Disk`] in a directory.
+//! A [`Disk`] backed by a directory.
 
 use super::{Disk, sync_dir};
 use crate::disk_error::is_full;
@@ -9,21 +9,22 @@ use std::io;
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
-/// Files `segment-NUMBER`, `key` and `end` in a directory.
+/// A log directory, which contains the files `segment-NUMBER`, `key` and `end`.
 pub struct StdDisk {
     dir: PathBuf,
 }
 
 impl StdDisk {
-    /// Opens or creates the directory, and waits until no write of a killed predecessor can land any more (LOG-5): the predecessor's
-    /// writes hold a lock through their open file description, which the kernel keeps until the last of them has ended.
+    /// Opens or creates the directory, and waits until no write of a killed predecessor can still reach the disk
+    /// (LOG-5). The predecessor's open file description holds a lock, which the kernel releases only after its last
+    /// write has completed.
     ///
     /// # Errors
-    /// The disk.
+    /// Returns an error if the directory or its files cannot be created, read, locked or synced.
     pub fn open(dir: &Path) -> io::Result<StdDisk> {
         fs::create_dir_all(dir)?;
         for parent in dir.ancestors().skip(1).take(2) {
-            // So that the directory itself is durable; relative paths end in an empty one.
+            // Make the directory itself durable. The last ancestor of a relative path is empty.
             if !parent.as_os_str().is_empty() {
                 sync_dir(parent)?;
             }
@@ -31,7 +32,7 @@ impl StdDisk {
         let disk = StdDisk { dir: dir.to_owned() };
         for entry in fs::read_dir(dir)? {
             let entry = entry?;
-            // A crash left it incomplete.
+            // Remove files that a crash left incomplete.
             if entry.file_name().to_string_lossy().starts_with("new-") {
                 fs::remove_file(entry.path())?;
             }
@@ -41,8 +42,9 @@ impl StdDisk {
         for (age, segment) in segments.into_iter().enumerate() {
             let file = File::open(disk.path(segment))?;
             file.lock()?;
-            // What is read counts as durable, and a predecessor may have been killed in the middle of a write, with its bytes in the page
-            // cache only. It wrote to the newest segment, or to the one before, if the next one is made already.
+            // Recovery treats everything that it reads as durable, but a predecessor that was killed mid-write may have
+            // left data only in the page cache. It wrote to the newest segment, or to the second newest if the next
+            // file was already prepared.
             if age < 2 {
                 file.sync_data()?;
             }
@@ -50,12 +52,12 @@ impl StdDisk {
         Ok(disk)
     }
 
-    /// The directory of a log that this process has opened already.
+    /// Returns a handle to a log directory without waiting for locks, for a log that this process has already opened.
     pub fn unlocked(dir: &Path) -> StdDisk {
         StdDisk { dir: dir.to_owned() }
     }
 
-    /// The path of a segment's file.
+    /// Returns the path of a segment's file.
     pub fn path(&self, segment: u64) -> PathBuf {
         self.dir.join(format!("segment-{segment:010}"))
     }
@@ -65,7 +67,7 @@ impl StdDisk {
     }
 }
 
-/// Bytes of the files `key` and `end`: magic, number, CRC-32C of both.
+/// Size of the `key` and `end` files, which hold a magic value, a number and the CRC-32C of both.
 const NUMBER_FILE_BYTES: usize = 20;
 const KEY_MAGIC: &[u8; 8] = b"MAREEKEY";
 const END_MAGIC: &[u8; 8] = b"MAREEEND";
@@ -79,7 +81,7 @@ fn number_file(magic: &[u8; 8], number: u64) -> [u8; NUMBER_FILE_BYTES] {
     bytes
 }
 
-/// The number in the file `key` or `end`; `None` if the file is damaged.
+/// Decodes the number in a `key` or `end` file. Returns `None` if the file is corrupt.
 fn number_in(bytes: &[u8], magic: &[u8; 8]) -> Option<u64> {
     let number = u64::from_le_bytes(bytes.get(8..16)?.try_into().ok()?);
     (bytes == number_file(magic, number)).then_some(number)
@@ -94,11 +96,11 @@ impl Disk for StdDisk {
         };
         match fs::read(&path) {
             Ok(bytes) => {
-                number_in(&bytes, KEY_MAGIC).ok_or_else(|| damaged("the key of the log is not what was written"))
+                number_in(&bytes, KEY_MAGIC).ok_or_else(|| damaged("the log's key file is corrupt"))
             }
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
                 if !self.segments()?.is_empty() {
-                    return Err(damaged("segments are there, and their key is not"));
+                    return Err(damaged("the log has segments, but its key file is missing"));
                 }
                 let key = u64::try_from(RandomId::draw().0 >> 64).map_err(io::Error::other)?;
                 let new = self.dir.join("new-key");
@@ -132,8 +134,8 @@ impl Disk for StdDisk {
     }
 
     fn create(&mut self, segment: u64, bytes: u64) -> io::Result<()> {
-        // An incomplete file, tried again and again, would take the room of others. Half a segment more stays free for the small ones
-        // that starts on a full disk need.
+        // Check first, because repeated partial attempts would take space from other files. Half a segment is left free
+        // for the small segments that a startup on a full disk needs.
         let free = super::free_bytes(&self.dir)?;
         #[cfg(feature = "faults")]
         let free = {
@@ -153,7 +155,7 @@ impl Disk for StdDisk {
             .and_then(|()| fs::rename(&new, self.path(segment)))
             .and_then(|()| self.sync_dir());
         if created.is_err() {
-            // An incomplete file would hold the room that is missing.
+            // Do not let an incomplete file occupy scarce space.
             let _ = fs::remove_file(&new);
         }
         created
@@ -174,14 +176,14 @@ impl Disk for StdDisk {
     }
 
     fn expect_read(&self, segment: u64) {
-        // A file system may not know this advice; then the segment is read when it is needed.
+        // If the file system does not support this advice, the segment is read on demand.
         if let Ok(file) = File::open(self.path(segment)) {
             let _ = posix_fadvise(&file, 0, 0, PosixFadviseAdvice::POSIX_FADV_WILLNEED);
         }
     }
 
     fn remember(&mut self, batch: u64) -> io::Result<()> {
-        // In place: a device writes so few bytes at once, and an incomplete file counts as missing.
+        // Overwrite in place. A device writes these few bytes atomically, and an incomplete file is treated as missing.
         let file = File::options()
             .write(true)
             .create(true)
@@ -209,7 +211,8 @@ impl Disk for StdDisk {
     }
 }
 
-/// Written, not only allocated: overwriting is several times cheaper than growing.
+/// Creates a file and fills it with zeros instead of only allocating it, because overwriting is several times cheaper
+/// than growing a file.
 fn create_filled(path: &Path, bytes: u64) -> io::Result<()> {
     let file = File::create(path)?;
     let zeros = vec![0; 1 << 20];
@@ -237,14 +240,14 @@ mod tests {
         let writes = File::open(disk.path(1)).unwrap();
         writes.lock().unwrap();
         let opening = std::thread::spawn(move || StdDisk::open(&path).map(drop));
-        // The kernel's list marks who waits for a lock.
+        // `/proc/locks` marks waiters with an arrow.
         let file = format!(":{} ", writes.metadata().unwrap().ino());
         let waits = |line: &str| line.contains("-> FLOCK") && line.contains(&file);
         let locks = || fs::read_to_string("/proc/locks").unwrap();
         let began = std::time::Instant::now();
         while !locks().lines().any(waits) {
-            assert!(!opening.is_finished(), "a write may still land");
-            assert!(began.elapsed().as_secs() < 60, "/proc/locks lists it not");
+            assert!(!opening.is_finished(), "the log was opened while a write could still reach the disk");
+            assert!(began.elapsed().as_secs() < 60, "/proc/locks does not list the waiter");
             std::thread::yield_now();
         }
         drop(writes);
@@ -290,6 +293,6 @@ mod tests {
         fs::remove_file(&path).unwrap();
         let error = disk.key().unwrap_err();
         assert_eq!(error.kind(), io::ErrorKind::InvalidData);
-        assert!(!path.exists(), "none is drawn in its place");
+        assert!(!path.exists(), "no replacement key should be generated");
     }
 }

@@ -1,18 +1,20 @@
-//! Encodes batches: what one device write holds. A batch starts at a block boundary, and no block with acknowledged bytes is ever written
-//! again.
+//! Encodes and decodes batches. A batch is the content of one device write. It starts at a block boundary, and a block
+//! that holds acknowledged bytes is never rewritten.
 //!
-//! Header, little-endian, 64 bytes: magic `MAREEUNT`, segment u64, LSN u64, durable-up-to LSN u64, writer u64, payload
-//! length u32, version u32 (0), CRC-32C u32 over the header without this field and the payload, the log's key u64, 4 bytes 0.
-//! The payload is the postcard of the records; the rest of the last block is 0 and ignored.
+//! The 64-byte header is little-endian: magic `MAREEUNT`, segment u64, LSN u64, durable-up-to LSN u64, writer u64,
+//! payload length u32, version u32 (0), CRC-32C u32, the log's key u64, and 4 zero bytes. The checksum covers the
+//! preceding fields, the key and the payload. The payload is the postcard encoding of the records. The rest of the last
+//! block is zero padding, and is ignored.
 //!
-//! The key is drawn when the log is made, and stays secret: a client's value, which lies in a payload as it came, is never taken for a batch.
+//! The key is generated randomly when the log is created, and stays secret. Client values are stored verbatim in
+//! payloads, and the key ensures that they are never mistaken for a batch.
 
 use super::failpoint::{Failpoint, failpoint};
 use mareedb_ipc::wire::lasting::log::{KeyRange, LogEntry, NodeRecord};
 use mareedb_ipc::wire::{GroupId, LogPosition, OperationId, ReplicaId, Vote, decode, encode_into};
 use serde::{Deserialize, Serialize};
 
-/// Batches start at multiples of this.
+/// Alignment of batches, in bytes.
 pub const BLOCK: usize = 4096;
 /// Length of a batch's header.
 pub const HEADER_BYTES: usize = 64;
@@ -20,119 +22,119 @@ const MAGIC: &[u8; 8] = b"MAREEUNT";
 const CRC_AT: usize = 48;
 const KEY_AT: usize = 52;
 const VERSION: u32 = 0;
-/// The most bytes that a record takes beside its parts of any length (entries, a range, a checkpoint): its id, its group, a vote or
-/// positions.
+/// Maximum size of a record's fixed fields: its id, its group, and a vote or positions. Excludes the variable-length
+/// parts (entries, a range or a checkpoint).
 pub const RECORD_EXTRA_BYTES: usize = 64;
-/// Bytes of an entry beside its payload, about.
+/// Approximate encoded size of an entry, excluding its payload.
 const ENTRY_EXTRA_BYTES: usize = 24;
 
-/// A record of the log. On disk: variants are only added at the end.
+/// A log record. This type is stored on disk, so add variants only at the end.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Record {
-    /// An operation of consensusd.
+    /// An operation sent by consensusd.
     Operation {
-        /// The operation's id, taken once (LOG-6).
+        /// The id by which the operation is logged only once (LOG-6).
         id: OperationId,
-        /// What the operation changes.
+        /// The change that the operation makes.
         change: Change,
     },
-    /// All small state: earlier batches are needed for entries only.
+    /// All of the log's metadata. Earlier batches are then needed only for their entries.
     Checkpoint(Checkpoint),
     /// Entries moved forward from an old segment.
     Moved {
-        /// The group whose log has them.
+        /// The group that the entries belong to.
         group: GroupId,
-        /// Entries as they were appended.
+        /// The entries, exactly as they were appended.
         entries: Vec<LogEntry>,
     },
-    /// Nothing: updates the durable-up-to of an idle log.
+    /// An empty record, written to advance the durable-up-to LSN of an idle log.
     Mark,
-    /// A received snapshot is the group's state: removes the entries that it covers.
+    /// Records that a received snapshot has become the group's state, and removes the entries that it covers.
     Installed {
-        /// The group whose log is cut.
+        /// The group that installed the snapshot.
         group: GroupId,
         /// Last entry that the snapshot covers.
         upto: LogPosition,
-        /// Whether later entries are removed, too: a reader of the log may not have met them yet.
+        /// Whether later entries are removed too. This is stored because recovery may not have read those entries yet.
         alone: bool,
     },
-    /// All replicas that were dropped. Follows a checkpoint, unless there are none. Since level 1.
+    /// All dropped replicas. Follows each checkpoint, unless the list is empty. Added in format level 1.
     Dropped(Vec<(GroupId, ReplicaId)>),
 }
 
-/// A change of one group's log, or of the node's records.
+/// A change to one group's log or to the node records.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Change {
     /// Creates a replica.
     Create {
-        /// A group without a replica here.
+        /// The group, which has no replica on this node yet.
         group: GroupId,
-        /// An id that was never used (RAFT-5).
+        /// A replica id that has never been used (RAFT-5).
         replica: ReplicaId,
         /// The keys that the replica holds.
         range: KeyRange,
     },
     /// Replaces the vote.
     Vote {
-        /// The group whose leader is elected.
+        /// The group that the vote belongs to.
         group: GroupId,
         /// Term and candidate.
         vote: Vote,
     },
     /// Appends entries.
     Append {
-        /// The group whose log grows.
+        /// The group whose log is appended to.
         group: GroupId,
-        /// They follow the last entry.
+        /// The new entries, which directly follow the last one.
         entries: Vec<LogEntry>,
     },
     /// Removes the entries after `last`.
     Truncate {
-        /// The group whose log is cut.
+        /// The group whose log is truncated.
         group: GroupId,
         /// Last entry that is kept.
         last: Option<LogPosition>,
     },
     /// Removes the entries up to `upto` (STO-PURGE).
     Purge {
-        /// The group whose log is cut.
+        /// The group whose log is purged.
         group: GroupId,
         /// Last entry that is removed.
         upto: LogPosition,
     },
     /// Saves the commit position.
     Committed {
-        /// The group whose log is committed.
+        /// The group that the commit position belongs to.
         group: GroupId,
         /// Last committed entry.
         committed: Option<LogPosition>,
     },
-    /// Replaces a record of the node.
+    /// Replaces a node record.
     Node(NodeRecord),
-    /// Removes a replica. Since level 1.
+    /// Removes a replica. Added in format level 1.
     Drop {
-        /// The group, which has no replica here any more.
+        /// The group whose local replica is removed.
         group: GroupId,
-        /// Its id, which never comes back.
+        /// The replica's id, which is never reused.
         replica: ReplicaId,
     },
 }
 
-/// Small state of a log: everything but entries.
+/// The metadata of a log, which is everything except its entries.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Checkpoint {
-    /// Small state of each group.
+    /// The metadata of each group.
     pub groups: Vec<GroupMark>,
-    /// consensusd's records of the node.
+    /// The node records that consensusd has stored.
     pub records: Vec<NodeRecord>,
     /// The last operation in the log (LOG-6).
     pub last: Option<OperationId>,
 }
 
-/// Small state of one group's log.
+/// The metadata of one group's log.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct GroupMark {
-    /// The group whose state it is.
+    /// The group's id.
     pub group: GroupId,
     /// Id of the local replica.
     pub replica: ReplicaId,
@@ -142,7 +144,7 @@ pub struct GroupMark {
     pub vote: Option<(Vote, OperationId)>,
     /// Last entry that was purged.
     pub purged: Option<LogPosition>,
-    /// `purged` if there is no entry.
+    /// Last entry, or `purged` if the log is empty.
     pub last: Option<LogPosition>,
     /// Commit position.
     pub committed: Option<LogPosition>,
@@ -151,13 +153,13 @@ pub struct GroupMark {
 /// A decoded batch.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LogBatch {
-    /// Its segment: a file that is used again has batches of older ones.
+    /// The segment that the batch was written to. A recycled file still holds batches of older segments.
     pub segment: u64,
-    /// Log sequence number, one above that of the batch before.
+    /// Log sequence number (LSN), which increases by one with each batch.
     pub lsn: u64,
-    /// Every batch up to this one was durable when it was written.
+    /// The LSN up to which all batches were durable when this batch was written.
     pub durable: u64,
-    /// The run of storaged that wrote it.
+    /// The run of storaged that wrote the batch.
     pub writer: u64,
     /// Key of the log.
     pub key: u64,
@@ -170,7 +172,7 @@ fn checksum(header: &[u8], key: &[u8], payload: &[u8]) -> u32 {
     crc32c::crc32c_append(before, payload)
 }
 
-/// Bytes that a record takes, about.
+/// Estimates the encoded size of a record.
 fn bytes_of(record: &Record) -> usize {
     let entries: &[LogEntry] = match record {
         Record::Operation { change: Change::Append { entries, .. }, .. } | Record::Moved { entries, .. } => entries,
@@ -181,19 +183,19 @@ fn bytes_of(record: &Record) -> usize {
 }
 
 impl LogBatch {
-    /// Whole blocks.
+    /// Encodes the batch, padded to whole blocks.
     pub fn encode(&self) -> Vec<u8> {
         let records: usize = self.records.iter().map(bytes_of).sum();
         let mut out = Vec::with_capacity((HEADER_BYTES + records).next_multiple_of(BLOCK));
         out.resize(HEADER_BYTES, 0);
-        // Encoded in place: a batch may be large.
+        // Encode in place to avoid copying a large batch.
         encode_into(&self.records, &mut out);
         let (header, payload) = out.split_at_mut(HEADER_BYTES);
         header[..8].copy_from_slice(MAGIC);
         for (at, word) in [self.segment, self.lsn, self.durable, self.writer].into_iter().enumerate() {
             header[8 + 8 * at..16 + 8 * at].copy_from_slice(&word.to_le_bytes());
         }
-        let len = u32::try_from(payload.len()).expect("batches are capped");
+        let len = u32::try_from(payload.len()).expect("the batch size is capped");
         header[40..44].copy_from_slice(&len.to_le_bytes());
         header[44..48].copy_from_slice(&VERSION.to_le_bytes());
         let key = self.key.to_le_bytes();
@@ -204,7 +206,7 @@ impl LogBatch {
         out
     }
 
-    /// Segment and length, without padding, that a header names. The checksum is not checked.
+    /// Returns the segment and the unpadded batch length from a header, without verifying the checksum.
     pub fn claim(header: &[u8], key: u64) -> Option<(u64, u64)> {
         let header = header.get(..HEADER_BYTES)?;
         if &header[..8] != MAGIC || header[KEY_AT..KEY_AT + 8] != key.to_le_bytes() {
@@ -215,7 +217,7 @@ impl LogBatch {
         Some((segment, HEADER_BYTES as u64 + u64::from(len)))
     }
 
-    /// Decodes what `bytes` begin with.
+    /// Decodes the batch at the start of `bytes`.
     pub fn decode(bytes: &[u8], key: u64) -> Found {
         Self::parse(bytes, key).unwrap_or(Found::Nothing)
     }
@@ -234,7 +236,7 @@ impl LogBatch {
             return None;
         }
         let (segment, lsn) = (word(8), word(16));
-        // From here on the bytes are what some version wrote.
+        // The checksum matches, so a decoding failure means that another version wrote the batch.
         let records = if half(44) == VERSION { decode(payload).ok() } else { None };
         let Some(records) = records else {
             return Some(Found::Foreign { segment, lsn });
@@ -247,16 +249,16 @@ impl LogBatch {
 /// Result of [`LogBatch::decode`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Found {
-    /// A whole batch, and its bytes on disk.
+    /// A valid batch and its size on disk.
     Batch(LogBatch, usize),
-    /// A whole batch that this version cannot read: never to be taken for the end of a log.
+    /// An intact batch that this version cannot decode. It must never be treated as the end of the log.
     Foreign {
-        /// The segment that it was written to.
+        /// The segment that the batch was written to.
         segment: u64,
         /// Log sequence number.
         lsn: u64,
     },
-    /// No batch, or a part of one.
+    /// No batch, or an incomplete one.
     Nothing,
 }
 
@@ -333,7 +335,7 @@ mod tests {
         })
     }
 
-    /// Bytes that the checksum covers.
+    /// Returns the length of the header and payload, without padding.
     fn covered(bytes: &[u8]) -> usize {
         HEADER_BYTES + u32::from_le_bytes(bytes[40..44].try_into().unwrap()) as usize
     }
@@ -365,7 +367,7 @@ mod tests {
             let mut bad = bytes.clone();
             let byte = at.index(end);
             bad[byte] ^= flip;
-            // The last bytes of the header are not covered.
+            // The checksum does not cover the last bytes of the header.
             if !(52..HEADER_BYTES).contains(&byte) {
                 prop_assert_eq!(LogBatch::decode(&bad, KEY), Found::Nothing, "byte {}", byte);
             }
@@ -384,7 +386,7 @@ mod tests {
         };
         let mut newer = batch.encode();
         newer[44] = 1;
-        assert_eq!(LogBatch::decode(&newer, KEY), Found::Nothing, "not what its checksum says");
+        assert_eq!(LogBatch::decode(&newer, KEY), Found::Nothing, "the checksum should not match");
         seal(&mut newer);
         assert_eq!(LogBatch::decode(&newer, KEY), foreign);
         // A record that this version does not know.

@@ -1,30 +1,32 @@
-//! Safety rules of the log that crash tests switch off, to show that they would notice. Outside of tests all are kept.
+//! Failpoints that disable the log's safety rules, to verify that the crash tests detect violations. They have no
+//! effect outside tests.
 
-/// What the log does wrong while the failpoint is set.
+/// A bug that the log exhibits while the failpoint is set.
 #[allow(dead_code, reason = "set by tests only")]
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Failpoint {
-    /// The checksum of a batch is not compared.
+    /// Batch checksums are not verified.
     Checksum,
-    /// Batches of other segments are read, too (LOG-7: a file that is used again holds old ones).
+    /// Batches of other segments, which a recycled file still holds, are accepted (LOG-7).
     Segment,
-    /// A batch that is written acknowledges all before it (LOG-1).
+    /// A completed batch also acknowledges all earlier batches (LOG-1).
     Prefix,
-    /// The durable-up-to of later batches is ignored (LOG-3).
+    /// The durable-up-to LSN of later batches is ignored (LOG-3).
     Confirmed,
     /// The checkpoint that seals the end is not written (LOG-4).
     Seal,
-    /// A segment is used again before it is durable that nothing in it is needed (LOG-7).
+    /// A segment is recycled before the batch that made it obsolete is durable (LOG-7).
     Unneeded,
-    /// A segment is used again although a reader points to it (LOG-7).
+    /// A segment is recycled while a reader has it pinned (LOG-7).
     Pinned,
     /// An entry is evicted from the cache before its batch is durable (LOG-8).
     Evicted,
-    /// Old segments that a copy has beside the log are taken for damage (LOG-11).
+    /// Leftover segments in a copied directory are treated as corruption (LOG-11).
     LeftOver,
-    /// It is not checked whether entries are missing after segments that are left over (LOG-11).
+    /// The check for missing entries after leftover segments is skipped (LOG-11).
     Hole,
-    /// A state machine that is ahead of the log is always taken for a received snapshot that the log does not have yet (LOG-10).
+    /// A state machine that is ahead of the log is always treated as a received snapshot that is not logged yet
+    /// (LOG-10).
     Ahead,
 }
 
@@ -49,7 +51,7 @@ mod planted {
         PLANTED.get() == Some(failpoint)
     }
 
-    /// Sets the failpoint of this thread; `None`: all rules are kept.
+    /// Sets this thread's failpoint, or clears it with `None`.
     pub(crate) fn plant(failpoint: Option<Failpoint>) {
         PLANTED.set(failpoint);
     }

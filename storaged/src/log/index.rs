@@ -1,4 +1,4 @@
-//! The log's index in memory: small state of each group, and where each entry lies on disk.
+//! The log's in-memory index, which holds each group's metadata and each entry's location on disk.
 
 use super::batch::{Change, Checkpoint, GroupMark, Record};
 use super::failpoint::{Failpoint, failpoint};
@@ -7,32 +7,32 @@ use mareedb_ipc::wire::lasting::log::{KeyRange, LogEntry, NodeRecord};
 use mareedb_ipc::wire::{GroupId, LogPosition, OperationId, ReplicaId, Vote};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-/// Bytes of an entry beside its payload, about, in memory and in its batch.
+/// Approximate overhead of an entry, in memory and in its batch.
 const ENTRY_EXTRA_BYTES: usize = 48;
 
-/// Where a batch lies.
+/// The location of a batch on disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Location {
     /// Number of the segment file.
     pub segment: u64,
-    /// First byte in the segment.
+    /// Byte offset within the segment.
     pub offset: u64,
-    /// Length, whole blocks.
+    /// Length in bytes, a multiple of the block size.
     pub bytes: usize,
     /// Log sequence number.
     pub lsn: u64,
 }
 
-/// Where an entry is, on disk and in the cache.
+/// An entry's location on disk, and its cached copy.
 #[derive(Clone, Debug)]
 pub struct Slot {
     /// Term and index.
     pub position: LogPosition,
-    /// The batch that holds it.
+    /// The batch that holds the entry.
     pub location: Location,
-    /// `None`: read it from the batch.
+    /// The cached entry, or `None` if it must be read from disk.
     pub cached: Option<LogEntry>,
-    /// Bytes of the entry, about.
+    /// Approximate size of the entry.
     pub bytes: usize,
 }
 
@@ -47,11 +47,11 @@ pub struct Group {
     pub vote: Option<(Vote, OperationId)>,
     /// Last entry that was purged or that a snapshot covers.
     pub purged: Option<LogPosition>,
-    /// Last entry; `purged` if there is none.
+    /// Last entry, or `purged` if the log is empty.
     pub last: Option<LogPosition>,
     /// Commit position.
     pub committed: Option<LogPosition>,
-    /// Entries by index. Changed through [`Index`] only, which counts their bytes by segment.
+    /// Entries by index. Modify them only through [`Index`], which tracks the live bytes of each segment.
     pub entries: BTreeMap<u64, Slot>,
 }
 
@@ -60,57 +60,59 @@ impl Group {
         Group { replica, range, vote: None, purged: None, last: None, committed: None, entries: BTreeMap::new() }
     }
 
-    /// Whether the index lies after the purged ones, and up to the last one.
+    /// Returns whether `index` is in the range `(purged, last]`.
     fn contains(&self, index: u64) -> bool {
         self.purged.is_none_or(|purged| purged.index < index) && self.last.is_some_and(|last| index <= last.index)
     }
 }
 
-/// The content of the log.
+/// The in-memory index of the log's content.
 #[derive(Clone, Debug, Default)]
 pub struct Index {
     /// The log of each group.
     pub groups: BTreeMap<GroupId, Group>,
-    /// Records of the node, by name.
+    /// Node records by name.
     pub records: BTreeMap<String, NodeRecord>,
-    /// Replicas that were dropped, whose ids never come back (RAFT-5).
+    /// Dropped replicas, whose ids must never be reused (RAFT-5).
     pub dropped: BTreeSet<(GroupId, ReplicaId)>,
     /// The last operation (LOG-6).
     pub last: Option<OperationId>,
     live: LiveBytes,
-    /// Batches up to this one can be read from the disk.
+    /// The LSN up to which batches can be read from disk.
     durable: u64,
     cached_bytes: usize,
     cache_bytes_max: usize,
-    /// Cached entries with their bytes, oldest first.
+    /// Group, index and size of each cached entry, oldest first.
     cache_order: VecDeque<(GroupId, u64, usize)>,
 }
 
-/// The next index. Fails for the highest one, which no log reaches, but a damaged disk or another process may claim.
+/// Returns the index that follows `position`. Fails on overflow, which only a corrupt disk or a faulty process can
+/// cause.
 fn after(position: Option<LogPosition>) -> Result<u64, String> {
     position.map_or(Ok(0), |position| {
         let next = position.index.checked_add(1);
-        next.ok_or_else(|| format!("no index is left after {position}"))
+        next.ok_or_else(|| format!("the log index overflows after {position}"))
     })
 }
 
-/// Bytes of an entry, about.
+/// Returns the approximate size of an entry.
 pub fn entry_bytes(entry: &LogEntry) -> usize {
     ENTRY_EXTRA_BYTES + entry.body.payload_bytes()
 }
 
 impl Index {
-    /// An empty index that caches so many bytes of entries.
+    /// Creates an empty index that caches up to `cache_bytes_max` bytes of entries.
     pub fn new(cache_bytes_max: usize) -> Index {
         Index { cache_bytes_max, ..Index::default() }
     }
 
-    /// The groups that have a state machine: all but journals.
+    /// Returns the groups that have a state machine, which excludes journals.
     pub fn replicas(&self) -> impl Iterator<Item = (&GroupId, &Group)> {
         self.groups.iter().filter(|(group, _)| !group.is_journal())
     }
 
-    /// Entries of batches up to this one can be read from the disk; others stay cached, whatever the limit (LOG-8).
+    /// Marks batches up to `lsn` as readable from disk. Entries of later batches stay cached regardless of the cache
+    /// limit (LOG-8).
     pub fn set_durable(&mut self, lsn: u64) {
         self.durable = lsn;
         self.evict();
@@ -119,7 +121,8 @@ impl Index {
     /// Applies the next record.
     ///
     /// # Errors
-    /// The record contradicts those before it: a broken invariant of the writer, or damage (DUR-2).
+    /// Returns an error if the record contradicts earlier ones, which indicates a bug in the writer or corruption
+    /// (DUR-2).
     pub fn take(&mut self, record: Record, location: Location) -> Result<(), String> {
         match record {
             Record::Operation { id, change } => {
@@ -152,7 +155,7 @@ impl Index {
                 let state = self.groups.entry(group).or_insert_with(|| Group::new(replica, range.clone()));
                 if state.replica != replica || state.range != range {
                     return Err(format!(
-                        "RAFT-5: {group} is replica {} of {:?}, not {replica} of {range:?}",
+                        "RAFT-5: {group} already has replica {} with range {:?}; cannot create replica {replica} with range {range:?}",
                         state.replica, state.range
                     ));
                 }
@@ -169,7 +172,7 @@ impl Index {
                 let state = self.group(group)?;
                 if state.replica != replica {
                     return Err(format!(
-                        "RAFT-5: {group} is replica {}, not {replica}, which is dropped",
+                        "RAFT-5: {group} has replica {}; cannot drop replica {replica}",
                         state.replica
                     ));
                 }
@@ -187,12 +190,12 @@ impl Index {
         if let Some(purged) = state.purged
             && last.is_none_or(|last| last.index < purged.index)
         {
-            return Err(format!("{group}: truncation to {last:?} below the purge mark {purged}"));
+            return Err(format!("{group}: cannot truncate to {last:?}, which is before the last purged entry {purged}"));
         }
         let keep = after(last)?;
         // RAFT-2: there would be a hole before the next entry.
         if keep > after(state.last)? {
-            return Err(format!("RAFT-2: {group}: truncation to {last:?} beyond the end {:?}", state.last));
+            return Err(format!("RAFT-2: {group}: cannot truncate to {last:?}, which is after the last entry {:?}", state.last));
         }
         let removed = state.entries.split_off(&keep);
         state.last = last;
@@ -218,7 +221,7 @@ impl Index {
 
     fn installed(&mut self, group: GroupId, upto: LogPosition, alone: bool) -> Result<(), String> {
         let state = self.group(group)?;
-        // What was purged stays purged: the end of the log never lies below that.
+        // The end of the log must never move before the last purged entry.
         if state.purged.is_some_and(|purged| purged.index >= upto.index) {
             return Ok(());
         }
@@ -250,9 +253,9 @@ impl Index {
                     }
                 }
                 Some(slot) => {
-                    return Err(format!("{group}: entry {} was moved where {} is", entry.position, slot.position));
+                    return Err(format!("{group}: moved entry {} conflicts with entry {}", entry.position, slot.position));
                 }
-                // Its first batch was overwritten before this log was read.
+                // The entry's original batch was overwritten before this recovery.
                 None if is_needed => {
                     let bytes = entry_bytes(&entry);
                     self.live.add(location.segment, bytes);
@@ -273,7 +276,7 @@ impl Index {
             let expected = after(state.last)?;
             // RAFT-2
             if index != expected {
-                return Err(format!("RAFT-2: {group}: entry {index} where {expected} is due"));
+                return Err(format!("RAFT-2: {group}: got entry {index}, expected entry {expected}"));
             }
             after(Some(entry.position))?;
             state.last = Some(entry.position);
@@ -300,35 +303,35 @@ impl Index {
                 }
                 slot.cached = None;
             }
-            // Counted by `cache_order`: a truncated or purged entry counts until its turn.
+            // Sizes are tracked by `cache_order`, so a truncated or purged entry counts until it reaches the front.
             self.cached_bytes -= bytes;
             self.cache_order.pop_front();
         }
     }
 
-    /// A checkpoint must have all small state: the segments before it may be gone at the next start.
+    /// Applies a checkpoint. It must contain all metadata, because earlier segments may be gone at the next startup.
     fn restore(&mut self, checkpoint: Checkpoint) -> Result<(), String> {
         let lists = |group: &GroupId| checkpoint.groups.iter().any(|mark| mark.group == *group);
         if let Some(group) = self.groups.keys().find(|group| !lists(group)) {
-            return Err(format!("a checkpoint without {group}, which was there"));
+            return Err(format!("the checkpoint omits the existing group {group}"));
         }
         let lists = |name: &String| checkpoint.records.iter().any(|record| record.name == *name);
         if let Some(name) = self.records.keys().find(|name| !lists(name)) {
-            return Err(format!("a checkpoint without record '{name}', which was there"));
+            return Err(format!("the checkpoint omits the existing node record '{name}'"));
         }
         for mark in checkpoint.groups {
             let (from, to) = (after(mark.purged)?, after(mark.last)?);
             // Otherwise indexes that were purged would be appended again.
             if from > to {
                 return Err(format!(
-                    "{}: a checkpoint whose last entry {:?} lies below its purge mark {:?}",
+                    "{}: the checkpoint's last entry {:?} is before its last purged entry {:?}",
                     mark.group, mark.last, mark.purged
                 ));
             }
             let state = self.groups.entry(mark.group).or_insert_with(|| Group::new(mark.replica, mark.range.clone()));
             if state.replica != mark.replica || state.range != mark.range {
                 return Err(format!(
-                    "RAFT-5: {}: a checkpoint of replica {} and {:?} after replica {} and {:?}",
+                    "RAFT-5: {}: the checkpoint has replica {} with range {:?}, but the log has replica {} with range {:?}",
                     mark.group, mark.replica, mark.range, state.replica, state.range
                 ));
             }
@@ -349,7 +352,7 @@ impl Index {
         Ok(())
     }
 
-    /// All small state, for the next segment.
+    /// Returns the records that start the next segment. They contain all metadata.
     pub fn checkpoint(&self) -> Vec<Record> {
         let mut records = vec![Record::Checkpoint(self.marks())];
         if !self.dropped.is_empty() {
@@ -378,7 +381,7 @@ impl Index {
         }
     }
 
-    /// Whether the log ends before a position that is applied, or has another entry there.
+    /// Returns whether the group's log ends before `applied`, or has a different entry at that index.
     pub fn lacks(&self, group: GroupId, applied: LogPosition) -> bool {
         self.groups.get(&group).is_some_and(|state| {
             let slot = state.entries.get(&applied.index);
@@ -387,7 +390,7 @@ impl Index {
         })
     }
 
-    /// The first index at which an entry is missing (DUR-2).
+    /// Returns the group and index of the first missing entry, if any (DUR-2).
     pub fn hole(&self) -> Option<(GroupId, u64)> {
         self.groups.iter().find_map(|(group, state)| {
             let from = state.purged.map_or(0, |purged| purged.index + 1);
@@ -396,17 +399,17 @@ impl Index {
         })
     }
 
-    /// Bytes of live entries in a segment.
+    /// Returns the size of the live entries in a segment.
     pub fn live_in(&self, segment: u64) -> usize {
         self.live.in_segment(segment)
     }
 
-    /// Bytes of all live entries.
+    /// Returns the total size of all live entries.
     pub fn live_bytes(&self) -> usize {
         self.live.total()
     }
 
-    /// Indexes of live entries in a segment, up to about so many bytes of them.
+    /// Returns the indexes of a segment's live entries, up to about `max_bytes` of entries.
     pub fn entries_in(&self, segment: u64, max_bytes: usize) -> Vec<(GroupId, Vec<u64>)> {
         let mut left = max_bytes.min(self.live_in(segment));
         let mut out = Vec::new();
@@ -428,7 +431,7 @@ impl Index {
         out
     }
 
-    /// [`Index::counted`], counted anew.
+    /// Recomputes the result of [`Index::counted`] from the entries.
     #[cfg(test)]
     pub fn recount(&self) -> (BTreeMap<u64, usize>, usize) {
         let mut segments: BTreeMap<u64, usize> = BTreeMap::new();
@@ -439,7 +442,7 @@ impl Index {
         (segments, total)
     }
 
-    /// By segment, and all.
+    /// Returns the tracked live bytes, per segment and in total.
     #[cfg(test)]
     pub fn counted(&self) -> (BTreeMap<u64, usize>, usize) {
         self.live.counted()

@@ -3,7 +3,7 @@
 use super::index::Slot;
 use std::collections::BTreeMap;
 
-/// Bytes of live entries, by segment and in all.
+/// The size of the live entries, per segment and in total.
 #[derive(Clone, Debug, Default)]
 pub(super) struct LiveBytes {
     segments: BTreeMap<u64, usize>,
@@ -25,7 +25,7 @@ impl LiveBytes {
         self.total -= bytes;
     }
 
-    /// Entries that were purged or truncated.
+    /// Subtracts entries that were purged or truncated.
     pub(super) fn remove_all(&mut self, slots: BTreeMap<u64, Slot>) {
         for slot in slots.into_values() {
             self.remove(slot.location.segment, slot.bytes);
@@ -40,7 +40,7 @@ impl LiveBytes {
         self.total
     }
 
-    /// By segment, and all.
+    /// Returns the live bytes, per segment and in total.
     #[cfg(test)]
     pub(super) fn counted(&self) -> (BTreeMap<u64, usize>, usize) {
         (self.segments.clone(), self.total)

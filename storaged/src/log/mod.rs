@@ -1,13 +1,21 @@
-//! One segmented log a shard, shared by its groups, so that one device write serves many (docs/formats/log.md).
+//! The segmented log of a shard. All of the shard's groups share it, so that one device write serves many groups
+//! (docs/formats/log.md).
 //!
-//! Invariants: LOG-1 only the contiguous prefix of batches is acknowledged; LOG-2 a block with acknowledged bytes is never
-//! rewritten; LOG-3 what is missing of it is damage; LOG-4 the end is sealed before anything is answered; LOG-5 no write of a
-//! predecessor can land after recovery has read; LOG-6 an operation is taken once; LOG-7 a segment is used again only when
-//! nothing in it is needed; LOG-8 an entry is read from its batch only when that is durable. LOG-9, late commit positions, is the
-//! shard's.
+//! Invariants:
 //!
-//! [`Log`] does no input and output: it returns what to write, and its caller reports what was written. Non-goals: it knows nothing of
-//! state machines, nor of who may purge what.
+//! - LOG-1: only the contiguous prefix of durable batches is acknowledged.
+//! - LOG-2: a block that holds acknowledged bytes is never rewritten.
+//! - LOG-3: missing acknowledged data is reported as corruption.
+//! - LOG-4: the end of the log is sealed before any request is served.
+//! - LOG-5: no write of a predecessor can reach the disk after recovery has read the log.
+//! - LOG-6: each operation is logged only once.
+//! - LOG-7: a segment is recycled only when nothing in it is needed.
+//! - LOG-8: an entry is read from disk only after its batch is durable.
+//!
+//! The shard implements LOG-9, the deferred logging of commit positions.
+//!
+//! [`Log`] performs no I/O. It returns the writes to make, and the caller reports their completion. It knows nothing
+//! about state machines, or about which entries may be purged.
 
 pub mod batch;
 pub(crate) mod failpoint;
@@ -30,63 +38,63 @@ use read::Pins;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
-/// Bytes of records after which a batch ends.
+/// Size limit for the records of one batch.
 pub const BATCH_BYTES_MAX: usize = 2 << 20;
-/// Bytes of entries that are moved forward at once.
+/// Maximum size of the entries that are moved forward in one step.
 const MOVE_BYTES_MAX: usize = 256 << 10;
-/// Old files that are kept for new segments.
+/// Maximum number of old segment files that are kept for recycling.
 const SPARES_MAX: usize = 4;
 
 /// A batch to be written.
 #[derive(Clone, Debug)]
 pub struct Write {
-    /// LSN, for [`Log::written`].
+    /// The LSN to pass to [`Log::written`].
     pub lsn: u64,
-    /// Where to write.
+    /// The location to write to.
     pub location: Location,
     /// The encoded batch.
     pub bytes: Vec<u8>,
 }
 
-/// Work on segment files, to be done in the order in which the log returned it: the old files must stay a gapless run, or recovery would
-/// take some for left over (LOG-11).
+/// An operation on segment files. Operations must run in the order in which the log returned them. Otherwise the old
+/// files could have a gap, and recovery would treat some of them as leftovers (LOG-11).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum FileWork {
-    /// Make the next segment's file.
+    /// Prepares the next segment's file.
     Prepare {
         /// Number of the next segment.
         number: u64,
-        /// The old segment whose file is used again.
+        /// The old segment whose file is recycled, if any.
         from: Option<u64>,
         /// Size of the file.
         bytes: u64,
     },
-    /// Delete a file that is not needed.
+    /// Deletes a surplus file.
     Delete {
         /// Number of the old segment.
         number: u64,
     },
-    /// The open segment holds more than its checkpoint.
+    /// Updates the `end` file once the open segment holds more than its checkpoint.
     Begun {
-        /// The full segment before, to be read ahead: a successor reads it, and writes bypass the page cache.
+        /// The previous, full segment. It is prefetched because a restart reads it and writes bypass the page cache.
         before: Option<u64>,
-        /// A durable batch after the checkpoint: a copy without the open segment lacks it (LOG-10).
+        /// A durable batch after the checkpoint. Its absence reveals a copy that is missing the open segment (LOG-10).
         batch: u64,
     },
 }
 
 impl FileWork {
-    /// Does the work, durably.
+    /// Performs the operation durably.
     ///
     /// # Errors
-    /// The disk.
+    /// Returns any I/O error from `disk`.
     pub fn run(self, disk: &mut dyn Disk) -> std::io::Result<()> {
         match self {
             FileWork::Prepare { number, from: Some(from), bytes } => {
                 if disk.bytes(from)? == bytes {
                     return disk.rename(from, number);
                 }
-                // The setting has changed.
+                // The configured segment size has changed.
                 disk.create(number, bytes)?;
                 disk.delete(from)
             }
@@ -106,11 +114,11 @@ fn batch_bytes(records: usize) -> u64 {
     (batch::HEADER_BYTES + records).next_multiple_of(batch::BLOCK) as u64
 }
 
-/// The file of the next segment.
+/// The state of the next segment's file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum NextSegment {
     Missing,
-    /// With the old segment whose file is used again.
+    /// The file is being prepared. Holds its number, and the old segment that is being recycled, if any.
     Requested(u64, Option<u64>),
     Ready(u64),
 }
@@ -118,106 +126,108 @@ enum NextSegment {
 /// The log of a shard.
 #[derive(Debug)]
 pub struct Log {
-    /// Content of the log, batches in flight included.
+    /// The log's content, including in-flight batches.
     pub index: Index,
     segment_bytes: u64,
     key: u64,
     writer: u64,
     /// Segments in use, ascending; the last one is open.
     segments: Vec<u64>,
-    /// Bytes of the segments in use.
+    /// File size of each segment in use.
     sizes: BTreeMap<u64, u64>,
-    /// Files to be used again, oldest first.
+    /// Files available for recycling, oldest first.
     spare: VecDeque<u64>,
-    /// Those of them that have not the size of a segment. They are deleted first: on a full disk they would stand before those that can be used.
+    /// Spare files whose size differs from the segment size. They are deleted early, because on a full disk they would
+    /// block the usable files behind them.
     misfits: BTreeSet<u64>,
     next: NextSegment,
     next_bytes: u64,
     next_number: u64,
     offset: u64,
     next_lsn: u64,
-    /// Every batch up to this one is durable.
+    /// The LSN up to which all batches are durable.
     durable: u64,
-    /// Batches above that are written already.
+    /// LSNs above `durable` whose writes have already completed.
     written: BTreeSet<u64>,
-    /// Whether the last batch holds nothing that would be missed.
+    /// Whether the last batch is a mark or checkpoint, whose loss would be harmless.
     closed: bool,
-    /// The checkpoint that begins the open segment.
+    /// LSN of the checkpoint that starts the open segment.
     first: u64,
-    /// The oldest segment when nothing in it is needed any more, and the last batch then.
+    /// The oldest segment, once it has no live entries, and the last LSN that was issued at that time.
     unneeded: Option<(u64, u64)>,
     pins: Arc<Pins>,
-    /// The last segment for which [`Log::begun`] has returned work.
+    /// The last segment for which [`Log::segment_start_work`] has returned work.
     begun: Option<u64>,
 }
 
-/// How a log is opened.
+/// Options for opening a log.
 #[derive(Clone, Copy, Debug)]
 pub struct LogOptions {
     /// Size of a new segment.
     pub segment_bytes: u64,
-    /// Bytes of entries that are cached.
+    /// Capacity of the entry cache, in bytes.
     pub cache_bytes_max: usize,
-    /// This run's attachment to the log ring.
+    /// The attachment number of the log ring, which identifies this run of storaged.
     pub writer: u64,
-    /// The last acknowledged batch, as the board has it; 0: unknown.
+    /// The last acknowledged batch according to the status page, or 0 if unknown.
     pub acknowledged: u64,
 }
 
 impl Log {
-    /// How many batches are not durable yet.
+    /// Returns the number of batches that are not durable yet.
     pub fn in_flight(&self) -> u64 {
         self.next_lsn - 1 - self.durable
     }
 
-    /// Every batch up to this one is durable (LOG-1).
+    /// Returns the LSN up to which all batches are durable (LOG-1).
     pub fn durable(&self) -> u64 {
         self.durable
     }
 
-    /// The last batch, durable or not.
+    /// Returns the LSN of the last batch, whether or not it is durable.
     pub fn issued(&self) -> u64 {
         self.next_lsn - 1
     }
 
-    /// Whether an operation is in the log already (LOG-6).
+    /// Returns whether an operation is already in the log (LOG-6).
     pub fn has(&self, id: OperationId) -> bool {
         self.index.last.is_some_and(|last| last.generation == id.generation && id.position <= last.position)
     }
 
-    /// Bytes of the segments in use.
+    /// Returns the total size of the segments in use.
     pub fn file_bytes(&self) -> u64 {
         self.sizes.values().sum()
     }
 
-    /// Bytes of the open segment that are taken.
+    /// Returns the number of bytes used in the open segment.
     pub fn used_bytes(&self) -> u64 {
         self.offset
     }
 
-    /// Size of the open segment: smaller than others if it was begun on a full disk.
+    /// Returns the size of the open segment, which may be smaller than usual if it was started on a full disk.
     fn open_bytes(&self) -> u64 {
         let open = self.segments.last();
         open.and_then(|open| self.sizes.get(open)).copied().unwrap_or(0)
     }
 
-    /// Whether a batch with so many bytes of records fits into the open segment.
+    /// Returns whether a batch with `bytes` bytes of records fits into the open segment.
     pub fn fits(&self, bytes: usize) -> bool {
         self.offset + batch_bytes(bytes) <= self.open_bytes()
     }
 
-    /// Whether a batch with so many bytes of records fits into a segment that holds nothing but its checkpoint.
+    /// Returns whether a batch with `bytes` bytes of records fits into a segment that holds only its checkpoint.
     pub fn fits_empty(&self, bytes: usize) -> bool {
         self.checkpoint_bytes() + batch_bytes(bytes) <= self.segment_bytes
     }
 
-    /// Bytes that a segment begins with.
+    /// Returns the size of the checkpoint batch that starts a segment.
     fn checkpoint_bytes(&self) -> u64 {
         let checkpoint = mareedb_ipc::wire::encode(&self.index.checkpoint()).len();
         batch_bytes(checkpoint + 2 * batch::RECORD_EXTRA_BYTES)
     }
 
-    /// Work for the next segment's file, unless it is under way. Ends with [`Log::prepared`] or [`Log::prepare_failed`].
+    /// Returns the work that prepares the next segment's file, unless it was already requested. Report the result with
+    /// [`Log::prepared`] or [`Log::prepare_failed`].
     pub fn prepare(&mut self) -> Option<FileWork> {
         self.prepare_sized(self.segment_bytes)
     }
@@ -228,7 +238,7 @@ impl Log {
         }
         let number = self.next_number;
         self.next_number += 1;
-        // LOG-7: a file that nobody reads. The oldest one, or none, so that the others have no gap.
+        // LOG-7: a pinned file must not be recycled. Only the oldest file is eligible, so that the rest have no gap.
         let usable = self.spare.front().is_some_and(|oldest| !self.pins.holds(*oldest) || failpoint(Failpoint::Pinned));
         let from = if usable { self.spare.pop_front() } else { None };
         self.next = NextSegment::Requested(number, from);
@@ -236,14 +246,14 @@ impl Log {
         Some(FileWork::Prepare { number, from, bytes })
     }
 
-    /// [`Log::prepare`]'s work is done.
+    /// Reports that the work from [`Log::prepare`] has succeeded.
     pub fn prepared(&mut self) {
         if let NextSegment::Requested(number, _) = self.next {
             self.next = NextSegment::Ready(number);
         }
     }
 
-    /// Work that is due once something follows the checkpoint of the open segment.
+    /// Returns the work that is due, once per segment, when a durable batch follows the open segment's checkpoint.
     pub fn begun(&mut self) -> Option<FileWork> {
         let mut newest = self.segments.iter().rev().copied();
         let open = newest.next()?;
@@ -254,7 +264,8 @@ impl Log {
         Some(FileWork::Begun { before: newest.next(), batch: self.first + 1 })
     }
 
-    /// [`Log::prepare`]'s work has failed. The old file that was to be used is the oldest one again.
+    /// Reports that the work from [`Log::prepare`] has failed. The file that was to be recycled becomes the oldest
+    /// spare again.
     pub fn prepare_failed(&mut self) {
         if let NextSegment::Requested(_, from) = self.next {
             self.next = NextSegment::Missing;
@@ -264,10 +275,10 @@ impl Log {
         }
     }
 
-    /// Deletes a file when too many wait to be used again, or the oldest one cannot be.
+    /// Returns work that deletes the oldest spare file, if there are too many spares or it has the wrong size.
     pub fn surplus(&mut self) -> Option<FileWork> {
         let oldest = *self.spare.front()?;
-        // An older one comes back if the work fails.
+        // An older file that is being recycled returns to the queue if that work fails.
         let in_use = matches!(self.next, NextSegment::Requested(_, Some(_)));
         let is_wanted = self.spare.len() <= SPARES_MAX && !self.misfits.contains(&oldest);
         if in_use || is_wanted || self.pins.holds(oldest) {
@@ -278,13 +289,13 @@ impl Log {
         Some(FileWork::Delete { number: oldest })
     }
 
-    /// Begins the next segment with a checkpoint; `None`: its file is not ready. No other batch may be written until the checkpoint is
-    /// durable: recovery takes a segment whose first batch is missing for damaged.
+    /// Starts the next segment with a checkpoint, or returns `None` if its file is not ready. No other batch may be
+    /// written until the checkpoint is durable, because recovery treats a segment without its first batch as corrupt.
     ///
     /// # Panics
-    /// A batch is still being written.
+    /// Panics if a batch is still in flight.
     pub fn begin_segment(&mut self) -> Option<Write> {
-        assert_eq!(self.in_flight(), 0, "LOG-4: a segment is begun with a batch in flight");
+        assert_eq!(self.in_flight(), 0, "LOG-4: a segment was started while a batch was in flight");
         let NextSegment::Ready(number) = self.next else {
             return None;
         };
@@ -297,18 +308,19 @@ impl Log {
         Some(write)
     }
 
-    /// Whether the checkpoint of the open segment is not durable yet: until it is, no other batch may be written.
+    /// Returns whether the open segment's checkpoint is still in flight. No other batch may be written until it is
+    /// durable.
     pub fn is_beginning(&self) -> bool {
         self.first > self.durable
     }
 
-    /// Encodes the next batch, and gives the records back.
+    /// Encodes the next batch, and returns the write together with the records.
     fn batch(&mut self, records: Vec<Record>) -> (Write, Vec<Record>) {
         assert!(
             self.first == self.next_lsn || !self.is_beginning(),
-            "LOG-4: a batch follows the beginning of a segment that is not durable"
+            "LOG-4: a batch was issued before the segment's checkpoint was durable"
         );
-        let segment = *self.segments.last().expect("a segment is open");
+        let segment = *self.segments.last().expect("a segment should be open");
         let lsn = self.next_lsn;
         self.next_lsn += 1;
         self.closed = matches!(records[..], [Record::Mark | Record::Checkpoint(_), ..]);
@@ -316,15 +328,15 @@ impl Log {
         let bytes = batch.encode();
         let location = Location { segment, offset: self.offset, bytes: bytes.len(), lsn };
         self.offset += bytes.len() as u64;
-        assert!(self.offset <= self.open_bytes(), "LOG-2: batch {lsn} reaches beyond segment {segment}");
+        assert!(self.offset <= self.open_bytes(), "LOG-2: batch {lsn} extends past the end of segment {segment}");
         let write = Write { lsn, location, bytes };
         (write, batch.records)
     }
 
-    /// Adds records as one batch, and returns what to write. The caller has checked [`Log::fits`].
+    /// Appends records as one batch, and returns the write to make. The caller must check [`Log::fits`] first.
     ///
     /// # Errors
-    /// A record contradicts the log: a broken invariant of consensusd.
+    /// Returns an error if a record contradicts the log, which means that consensusd violated an invariant.
     pub fn take(&mut self, records: Vec<Record>) -> Result<Write, String> {
         let (write, records) = self.batch(records);
         for record in records {
@@ -333,8 +345,8 @@ impl Log {
         Ok(write)
     }
 
-    /// A batch that records how far the log is durable, if none does so yet (LOG-3): a mark, or the checkpoint of the next segment if
-    /// this one is full and the next one's file is ready.
+    /// Returns a batch that records how far the log is durable, unless the last batch already does (LOG-3). It is a
+    /// mark, or the next segment's checkpoint if the open segment is full and the next file is ready.
     pub fn closing(&mut self) -> Option<Write> {
         if self.in_flight() > 0 || self.closed {
             None
@@ -346,7 +358,7 @@ impl Log {
         }
     }
 
-    /// A batch is on disk. Returns how far the log is durable now (LOG-1).
+    /// Reports that a batch is on disk, and returns the LSN up to which the log is now durable (LOG-1).
     pub fn written(&mut self, lsn: u64) -> u64 {
         self.written.insert(lsn);
         if failpoint(Failpoint::Prefix) {
@@ -359,10 +371,11 @@ impl Log {
         self.durable
     }
 
-    /// Releases the oldest segments while nothing in them is needed, once the batch that made them unneeded is durable (LOG-7).
+    /// Turns the oldest segments into spares if they have no live entries and the batch that made them obsolete is
+    /// durable (LOG-7).
     pub fn recycle(&mut self) {
-        // While the open segment holds only its checkpoint, recovery would take it for a spare file if that were damaged, and all small
-        // state would be lost: until then the segment before, which has the same state, is kept.
+        // Keep the previous segment, which has the same metadata, while the open segment holds only its checkpoint. If
+        // that checkpoint were corrupted, recovery would mistake the segment for a spare file and lose all metadata.
         let kept = 1 + usize::from(self.durable <= self.first);
         while self.segments.len() > kept && self.index.live_in(self.segments[0]) == 0 {
             let oldest = self.segments[0];
@@ -382,10 +395,11 @@ impl Log {
         }
     }
 
-    /// Some entries of the oldest segment, for [`Log::moved`], when much of the log's files is not needed any more.
+    /// Plans to read some entries of the oldest segment for [`Log::moved`], if much of the log's disk space is garbage.
     pub fn cold(&self) -> Vec<Plan> {
         let live = self.index.live_bytes() as u64;
-        // One to write to, one that is being filled up with moved entries, and what this rule bounds.
+        // Allow for the segment being written, one that is filling with moved entries, and the space that this rule
+        // bounds.
         let allowed = 2 * live + 3 * self.segment_bytes;
         let used = self.file_bytes();
         if used <= allowed {
@@ -398,20 +412,20 @@ impl Log {
             .collect()
     }
 
-    /// The record that removes the entries that an installed snapshot covers; `None`: there are none. To be taken before anything else
-    /// changes, and durable before anything rests on it.
+    /// Returns the record that removes the entries covered by an installed snapshot, or `None` if they are already
+    /// purged. The record must be appended before any other change, and be durable before anything depends on it.
     pub fn installed(&self, group: GroupId, upto: LogPosition) -> Option<Record> {
         let state = self.index.groups.get(&group)?;
         if state.purged.is_some_and(|purged| purged.index >= upto.index) {
             return None;
         }
-        // RAFT-2: what follows an entry that the snapshot contradicts is of another history.
+        // RAFT-2: if the snapshot conflicts with an entry, all later entries belong to a divergent history.
         let known = state.entries.get(&upto.index).map(|slot| slot.position);
         Some(Record::Installed { group, upto, alone: known.is_some_and(|known| known != upto) })
     }
 
-    /// The record that keeps entries when their segment is used again; `None`: all were purged or replaced since they were read. To be taken
-    /// before anything else changes.
+    /// Returns the record that moves entries forward so that their segment can be recycled, or `None` if all were
+    /// purged or replaced since they were read. The record must be appended before any other change.
     pub fn moved(&self, group: GroupId, mut entries: Vec<LogEntry>) -> Option<Record> {
         let state = self.index.groups.get(&group)?;
         entries.retain(|entry| {

@@ -1,6 +1,7 @@
-//! Opens a log in two steps: reads it back, then seals its end.
+//! Opens a log in two steps: recovering it, and then sealing its end.
 //!
-//! In between the caller compares it with the state machines. Nothing is written yet, so that a log that lacks something stays as it was.
+//! Between the steps, the caller compares the log with the state machines. Nothing has been written at that point, so
+//! an incomplete log is left unchanged.
 
 use super::batch::BLOCK;
 use super::failpoint::{Failpoint, failpoint};
@@ -13,10 +14,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::sync::Arc;
 
-/// Without room for a whole segment, a log goes on in such a part of one: elections, and what leaders log to serve reads, need little.
+/// Divisor of the segment size for the small segment that is used when a whole one does not fit on the disk. Elections,
+/// and the entries that a leader logs to serve reads, need little space.
 const SMALL_SEGMENT_DIVISOR: u64 = 16;
 
-/// A log that was read back, and whose files are unchanged.
+/// A recovered log whose files have not been modified yet.
 #[derive(Debug)]
 pub struct Unsealed {
     log: Log,
@@ -26,11 +28,11 @@ pub struct Unsealed {
 }
 
 impl Log {
-    /// Reads the log back and seals its end. No earlier [`Log`] over the same disk may write any more (LOG-5). `beat` is called between
-    /// the steps.
+    /// Recovers the log and seals its end, calling `beat` between steps. No earlier [`Log`] on the same disk may still
+    /// be writing (LOG-5).
     ///
     /// # Errors
-    /// Damage, or the disk.
+    /// Returns an error if the log is corrupt, or on an I/O error.
     pub fn open(disk: &mut dyn Disk, options: LogOptions, beat: &dyn Fn()) -> Result<Log, LogError> {
         Unsealed::read(disk, options, beat)?.seal(disk, beat, &|_| false)
     }
@@ -46,13 +48,14 @@ impl Log {
         Ok(())
     }
 
-    /// Makes the file of the segment that seals the end: on a full disk from an old one, or a small one.
+    /// Prepares the file for the segment that seals the log. On a full disk, falls back to recycling an old file, and
+    /// then to a small segment.
     fn make_sealing_segment(&mut self, disk: &mut dyn Disk) -> io::Result<()> {
         match self.make_next(disk, self.segment_bytes) {
             Err(error) if is_full(&error) => {}
             done => return done,
         }
-        // Rather a checkpoint that is the only one for a moment than no log (LOG-7).
+        // Briefly relying on a single checkpoint is better than failing to open the log (LOG-7).
         self.first = 0;
         self.recycle();
         match self.make_next(disk, self.segment_bytes) {
@@ -67,7 +70,7 @@ impl Log {
                 bytes = spare;
                 break;
             }
-            // It was made as a small one, for a shorter checkpoint.
+            // This file was a small segment that was sized for a shorter checkpoint.
             disk.delete(oldest)?;
             self.spare.pop_front();
         }
@@ -76,13 +79,13 @@ impl Log {
 }
 
 impl Unsealed {
-    /// Reads the log back. See [`Log::open`].
+    /// Recovers the log without sealing it. See [`Log::open`].
     ///
     /// # Errors
-    /// Damage, or the disk.
+    /// Returns an error if the log is corrupt, or on an I/O error.
     pub fn read(disk: &mut dyn Disk, options: LogOptions, beat: &dyn Fn()) -> Result<Unsealed, LogError> {
         let key = disk.key().map_err(LogError::of_key)?;
-        // LOG-3: before anything is written that would hide what is missing.
+        // LOG-3: detect missing data before any write can hide it.
         let recovered =
             recover(disk, key, options.cache_bytes_max, options.acknowledged.max(disk.remembered()?), beat)?;
         if recovered.discarded > 0 {
@@ -123,26 +126,26 @@ impl Unsealed {
         Ok(Unsealed { log, left_over: recovered.left_over, end: recovered.end })
     }
 
-    /// The content of the log.
+    /// Returns the log's index.
     pub fn index(&self) -> &Index {
         &self.log.index
     }
 
-    /// Segment and offset where the log ends.
+    /// Returns the segment and offset at which the log ends.
     pub fn end(&self) -> (u64, u64) {
         self.end
     }
 
-    /// The log, to read entries from.
+    /// Returns the log, for reading entries.
     pub fn log(&self) -> &Log {
         &self.log
     }
 
-    /// Seals the end, after which the log can be written to. `await_room` is called when the disk has no room at all, and returns whether
-    /// to try again.
+    /// Seals the end of the log, which makes it writable. If the disk is completely full, calls `wait_for_space`, which
+    /// returns whether to retry.
     ///
     /// # Errors
-    /// The disk.
+    /// Returns an error if a disk operation fails, or if `wait_for_space` gives up.
     pub fn seal(
         self,
         disk: &mut dyn Disk,
@@ -150,10 +153,10 @@ impl Unsealed {
         await_room: &dyn Fn(&io::Error) -> bool,
     ) -> Result<Log, LogError> {
         let Unsealed { mut log, left_over, .. } = self;
-        // So that on a full disk the next segment can have the file of an old one.
+        // Recycle first, so that the next segment can reuse an old file on a full disk.
         log.recycle();
         beat();
-        // LOG-4: in a new segment, so that a late write of a predecessor to an old one never follows the end.
+        // LOG-4: seal in a new segment, so that a predecessor's late write to an old one can never extend the log.
         while let Err(error) = log.make_sealing_segment(disk) {
             if !is_full(&error) || !await_room(&error) {
                 return Err(error.into());
@@ -167,7 +170,8 @@ impl Unsealed {
         }
         for segment in left_over {
             beat();
-            // Release 0.1 would take them for damage. On a full disk one of them may have become the new segment.
+            // Release 0.1 would treat leftover segments as corruption. On a full disk, one of them may have become the
+            // new segment.
             if let Some(at) = log.spare.iter().position(|spare| *spare == segment) {
                 disk.delete(segment)?;
                 log.spare.remove(at);

@@ -1,7 +1,7 @@
-//! Reads entries without holding the log's lock: a [`Plan`] says where they are, and any thread fetches them.
+//! Reads entries without holding the log's lock. A [`Plan`] records their locations, and any thread can fetch them.
 //!
-//! A plan pins its segments: they are not used again while it lives (LOG-7), so that a fetch finds the entries even if they have been
-//! purged or moved since.
+//! A plan pins its segments so that they are not recycled (LOG-7). A fetch therefore finds the entries even if they
+//! have since been purged or moved.
 
 use super::Log;
 use super::batch::{Change, Found, LogBatch, Record};
@@ -15,7 +15,7 @@ use std::collections::BTreeMap;
 use std::io::ErrorKind;
 use std::sync::Arc;
 
-/// Counts the plans that point to each segment.
+/// Counts the plans that reference each segment.
 #[derive(Debug, Default)]
 pub(super) struct Pins(Mutex<BTreeMap<u64, usize>>);
 
@@ -54,7 +54,7 @@ enum Source {
     OnDisk(LogPosition, Location),
 }
 
-/// A read of some entries of a group.
+/// A planned read of a group's entries.
 #[derive(Debug)]
 pub struct Plan {
     group: GroupId,
@@ -64,10 +64,11 @@ pub struct Plan {
 }
 
 impl Log {
-    /// Plans to read entries `[from, to)` of a group: at most `max_bytes`, but at least one entry; none if `from` is not there.
+    /// Plans a read of a group's entries `[from, to)`, limited to `max_bytes` but including at least one entry. The
+    /// plan is empty if `from` is not in the log.
     ///
     /// # Panics
-    /// An entry was evicted from the cache before its batch was durable.
+    /// Panics if an entry was evicted from the cache before its batch was durable.
     pub fn plan(&self, group: GroupId, from: u64, to: u64, max_bytes: usize) -> Plan {
         let mut plan = Plan { group, key: self.key, sources: Vec::new(), pins: Vec::new() };
         let Some(state) = self.index.groups.get(&group) else {
@@ -89,7 +90,7 @@ impl Log {
                 None => {
                     assert!(
                         slot.location.lsn <= self.durable,
-                        "LOG-8: {group}: entry {index} is in batch {} alone, durable is {}",
+                        "LOG-8: {group}: entry {index} of batch {} is not cached, but the log is durable only up to batch {}",
                         slot.location.lsn,
                         self.durable
                     );
@@ -104,7 +105,7 @@ impl Log {
         plan
     }
 
-    /// Plans to read the entries of a group at these indexes, as far as they are there.
+    /// Plans a read of a group's entries at `indexes`, skipping those that are not in the log.
     pub(super) fn plan_of(&self, group: GroupId, indexes: &[u64]) -> Plan {
         let mut plan = Plan { group, key: self.key, sources: Vec::new(), pins: Vec::new() };
         for index in indexes {
@@ -117,20 +118,20 @@ impl Log {
 }
 
 impl Plan {
-    /// Whether the plan has no entries.
+    /// Returns whether the plan has no entries.
     pub fn is_empty(&self) -> bool {
         self.sources.is_empty()
     }
 
-    /// The group whose entries are read.
+    /// Returns the group whose entries are read.
     pub fn group(&self) -> GroupId {
         self.group
     }
 
-    /// Reads the entries. Blocks for the disk unless all were cached.
+    /// Reads the entries, blocking on the disk unless all of them were cached.
     ///
     /// # Errors
-    /// The disk, or damage.
+    /// Returns an error if a batch cannot be read or is corrupt.
     pub fn fetch(self, disk: &dyn Disk) -> Result<Vec<LogEntry>, LogError> {
         let mut out = Vec::with_capacity(self.sources.len());
         let mut batch: Option<(Location, Vec<LogEntry>)> = None;
@@ -142,7 +143,7 @@ impl Plan {
                 }
                 Source::OnDisk(position, location) => (position, location),
             };
-            // Neighbours mostly lie in the same batch, which is read once.
+            // Adjacent entries usually share a batch, which is read only once.
             if batch.as_ref().is_none_or(|(at, _)| *at != location) {
                 batch = Some((location, entries_at(disk, self.key, self.group, location)?));
             }
@@ -161,7 +162,7 @@ impl Plan {
 /// Reads all entries of a group in a batch, in order.
 fn entries_at(disk: &dyn Disk, key: u64, group: GroupId, location: Location) -> Result<Vec<LogEntry>, LogError> {
     let bytes = match disk.read_at(location.segment, location.offset, location.bytes) {
-        // The file was cut short.
+        // The file was truncated.
         Err(error) if error.kind() == ErrorKind::UnexpectedEof => Vec::new(),
         read => read?,
     };

@@ -1,13 +1,15 @@
-//! Reads a log back, as every start does. It finds what was acknowledged, and nothing that was never written (DUR-2).
+//! Recovers a log at startup. Recovery finds everything that was acknowledged, and nothing that was never written
+//! (DUR-2).
 //!
-//! The log is the longest run of valid batches with consecutive LSNs, segment after segment. What follows it was never acknowledged and
-//! is ignored, unless a later valid batch says that it was durable: that is damage (LOG-3), reported with segment and offset, and never
-//! skipped. The end is sealed by a new segment whose first batch takes the next LSN, so that a late write of a dead predecessor can
-//! never join the log (LOG-4).
+//! The log is the longest run of valid batches with consecutive LSNs across segments. Anything after that run was never
+//! acknowledged and is ignored, unless a later valid batch records that it was durable. That is corruption (LOG-3),
+//! which is reported with its segment and offset and never skipped. The log is then sealed by a new segment whose first
+//! batch has the next LSN, so that a dead predecessor's late write can never join the log (LOG-4).
 //!
-//! A copy of the directory may have old segments that its source deleted long before (rsync twice, without --delete). Since a segment
-//! begins with all small state, those before it are needed for live entries only. Where the segments do not follow one another, the log
-//! begins anew, and those before are left over, if no entry is missing then (LOG-11).
+//! A copy of the directory may contain old segments that the source deleted long ago, for example after running rsync
+//! twice without `--delete`. Each segment starts with all metadata, so earlier segments are needed only for live
+//! entries. At a gap between segments, recovery therefore restarts. It treats the earlier segments as leftovers,
+//! provided that no entry is missing at the end (LOG-11).
 
 use super::batch::{self, BLOCK, Found, LogBatch};
 use super::failpoint::{Failpoint, failpoint};
@@ -15,61 +17,61 @@ use super::index::{Index, Location};
 use crate::io::Disk;
 use std::io;
 
-/// Bytes that are read at once.
+/// Size of the read buffer.
 const WINDOW_BYTES: u64 = 512 << 10;
-/// How far a file without a batch at its start is searched for later ones. If there are none, the file is spare: a segment begins with a
-/// small batch, and is in use only once that is durable.
+/// Number of bytes that are searched for batches in a file that does not start with one. If none is found, the file is
+/// a spare, because a segment starts with a small batch and is used only once that batch is durable.
 const SPARE_SEARCH_BYTES: u64 = 1 << 20;
 
-/// Why a log cannot be opened.
+/// An error in opening or reading a log.
 #[derive(Debug, thiserror::Error)]
 pub enum LogError {
-    /// The disk failed.
+    /// A disk operation failed.
     #[error("log: {0}")]
     Io(#[from] io::Error),
-    /// The log's key is damaged: no batch can be recognised.
+    /// The log's key is corrupt or missing, so no batch can be recognised.
     #[error("log damaged: {0}")]
     Key(io::Error),
-    /// Acknowledged bytes are not what was written.
+    /// Acknowledged data is corrupt or missing.
     #[error("log damaged: segment {segment}, offset {offset}: {what}")]
     Damaged {
         /// Number of the segment file.
         segment: u64,
-        /// Byte where it begins.
+        /// Byte offset at which the corruption starts.
         offset: u64,
-        /// The damage, for people.
+        /// A human-readable description of the corruption.
         what: String,
     },
-    /// A newer version wrote it.
+    /// The log was written by a newer version.
     #[error("log written by a newer version: segment {segment}, offset {offset}, batch {lsn}")]
     Newer {
         /// Number of the segment file.
         segment: u64,
-        /// Byte where the batch begins.
+        /// Byte offset of the batch.
         offset: u64,
         /// Log sequence number of the batch.
         lsn: u64,
     },
 }
 
-/// What [`recover`] has found.
+/// The result of [`recover`].
 #[derive(Debug)]
 pub struct Recovered {
     /// The content of the log.
     pub index: Index,
     /// Segments in use, ascending.
     pub segments: Vec<u64>,
-    /// The first batch of the last of them; 0: there is none.
+    /// LSN of the first batch in the last segment, or 0 if there is none.
     pub first: u64,
-    /// Files that hold nothing that is needed.
+    /// Files that hold no live data.
     pub spare: Vec<u64>,
-    /// Of those, old segments that the log does not follow (LOG-11).
+    /// The subset of `spare` that consists of old segments that are not contiguous with the log (LOG-11).
     pub left_over: Vec<u64>,
     /// The next LSN.
     pub next_lsn: u64,
     /// Segment and offset where the log ends.
     pub end: (u64, u64),
-    /// Bytes after the end that are ignored.
+    /// Number of ignored bytes after the end of the log.
     pub discarded: u64,
 }
 
@@ -98,16 +100,17 @@ struct Scanned {
 /// Valid batches after the end of the run.
 #[derive(Default)]
 struct Beyond {
-    /// The highest durable-up-to of any valid batch.
+    /// The highest durable-up-to LSN of these batches.
     durable: Option<u64>,
-    /// Offset where the last of them ends.
+    /// Offset at which the last of these batches ends.
     end: u64,
 }
 
-/// Reads all segments of the log with this key. `acknowledged`: see [`LogOptions`](super::LogOptions). `beat` is called again and again.
+/// Reads all segments of the log with the given key, calling `beat` regularly. See [`LogOptions`](super::LogOptions)
+/// for `acknowledged`.
 ///
 /// # Errors
-/// Damage, or the disk.
+/// Returns an error if the log is corrupt or was written by a newer version, or on an I/O error.
 pub fn recover(
     disk: &dyn Disk,
     key: u64,
@@ -128,7 +131,7 @@ pub fn recover(
         discarded: 0,
     };
     for number in &numbers {
-        // So that the system reads the later segments while the first ones are processed.
+        // Prefetch, so that later segments are read while the first ones are processed.
         let header = batch::HEADER_BYTES.min(usize::try_from(disk.bytes(*number)?).unwrap_or(0));
         let claim = LogBatch::claim(&disk.read_at(*number, 0, header)?, key);
         if claim.is_some_and(|(segment, _)| segment == *number) {
@@ -154,10 +157,10 @@ pub fn recover(
         let due = recovered.next_lsn;
         // LOG-10
         let what =
-            format!("the end of the log is missing: it ends before batch {due}, batch {acknowledged} was acknowledged");
+            format!("the end of the log is missing: the log ends before batch {due}, but batch {acknowledged} was acknowledged");
         return Err(LogError::damaged(segment, end, what));
     }
-    // Last, for an end that cannot be read may have purged them.
+    // Check for missing entries last, because an unreadable end of the log may have purged them.
     if let Some((group, index)) = recovered.index.hole()
         && !failpoint(Failpoint::Hole)
     {
@@ -167,25 +170,25 @@ pub fn recover(
     }
     if let Some(error) = broken {
         tracing::warn!(
-            "old segments are left over that nothing needs, as in a copy of a copy: they are removed ({error})"
+            "removing unneeded leftover log segments, which can result from copying the data directory over an older copy ({error})"
         );
     }
     Ok(recovered)
 }
 
-/// An index whose entries can all be read from the disk.
+/// Returns an empty index that treats all batches as readable from disk.
 fn empty(cache_bytes_max: usize) -> Index {
     let mut index = Index::new(cache_bytes_max);
     index.set_durable(u64::MAX);
     index
 }
 
-/// The log as far as it was read. A segment's batches are applied when the next segment says where they end.
+/// The state of a recovery in progress. A segment's batches are applied once the next segment shows where they end.
 struct Run {
     waiting: Option<Scanned>,
     durable: u64,
     cache_bytes_max: usize,
-    /// Why the log does not follow on the segments before it.
+    /// The error for the most recent gap between segments, if any.
     broken: Option<LogError>,
 }
 
@@ -201,21 +204,21 @@ impl Run {
             let segments = before.iter().map(|before| before.segment);
             recovered.segments.extend(segments);
             recovered.segments.push(scanned.segment);
-            let what = "later batches are there, the first one cannot be read".to_owned();
+            let what = "the segment contains batches, but its first batch cannot be read".to_owned();
             return self.begin_anew(LogError::damaged(scanned.segment, 0, what), recovered);
         };
         if let Some(before) = before {
-            // What a sealed segment holds from the next one's first LSN on is ignored (LOG-4).
+            // Ignore a sealed segment's batches from the next segment's first LSN onwards (LOG-4).
             let (segment, end) = (before.segment, before.end);
             self.take(before, first, recovered)?;
             let due = recovered.next_lsn;
             if first < due {
-                let what = format!("begins with batch {first}, batch {due} is due");
+                let what = format!("the segment starts with batch {first}, expected batch {due}");
                 return Err(LogError::damaged(scanned.segment, 0, what));
             }
             if first > due {
-                // A segment is begun only when every batch before it is durable.
-                let what = format!("batch {due} was durable and cannot be read");
+                // A segment is started only when all earlier batches are durable.
+                let what = format!("batch {due} was durable but cannot be read");
                 self.begin_anew(LogError::damaged(segment, end, what), recovered)?;
             }
         }
@@ -224,7 +227,8 @@ impl Run {
         Ok(())
     }
 
-    /// Drops what was read so far: it is left over (LOG-11), or damage. Which of the two is known when all is read.
+    /// Discards everything that was read before a gap. Whether the gap means leftover segments (LOG-11) or corruption
+    /// is known only after the whole log has been read.
     fn begin_anew(&mut self, error: LogError, recovered: &mut Recovered) -> Result<(), LogError> {
         if failpoint(Failpoint::LeftOver) {
             return Err(error);
@@ -238,7 +242,7 @@ impl Run {
         Ok(())
     }
 
-    /// Up to LSN `limit`.
+    /// Applies a segment's batches with LSNs below `limit`.
     fn take(&mut self, scanned: Scanned, limit: u64, recovered: &mut Recovered) -> Result<(), LogError> {
         recovered.segments.push(scanned.segment);
         for (batch, location) in scanned.batches {
@@ -257,7 +261,8 @@ impl Run {
         Ok(())
     }
 
-    /// Applies the last segment. Returns why the log does not begin with the oldest one, if it does not.
+    /// Applies the last segment. If the log does not start at the oldest segment, returns the error that describes the
+    /// gap.
     fn end(
         mut self,
         disk: &dyn Disk,
@@ -279,14 +284,14 @@ impl Run {
         // LOG-3
         let durable = self.durable.max(beyond.durable.unwrap_or(0));
         if durable >= due && !failpoint(Failpoint::Confirmed) {
-            let what = format!("batch {due} cannot be read, batch {durable} was durable");
+            let what = format!("batch {due} cannot be read, but the log was durable up to batch {durable}");
             return Err(LogError::damaged(segment, end, what));
         }
         Ok(self.broken)
     }
 }
 
-/// A segment, read in windows, since most of a file is often not needed.
+/// Reads a segment one window at a time, because most of a file is often not needed.
 struct Source<'a> {
     disk: &'a dyn Disk,
     key: u64,
@@ -302,7 +307,7 @@ impl<'a> Source<'a> {
         Ok(Source { disk, key, segment, beat, bytes: disk.bytes(segment)?, start: 0, window: Vec::new() })
     }
 
-    /// The bytes from an offset on: at least so many, as far as the file goes.
+    /// Returns at least `wanted` bytes starting at `offset`, or fewer at the end of the file.
     fn at(&mut self, offset: u64, wanted: u64) -> io::Result<&[u8]> {
         let end = offset.saturating_add(wanted).min(self.bytes);
         let offset = offset.min(end);
@@ -343,7 +348,7 @@ fn scan(source: &mut Source) -> Result<Scanned, LogError> {
                     && due.is_none_or(|due| batch.lsn == due) =>
             {
                 if batch.lsn == u64::MAX {
-                    let what = "no number is left after its batch".to_owned();
+                    let what = "the batch sequence number overflows".to_owned();
                     return Err(LogError::damaged(segment, at, what));
                 }
                 let location = Location { segment, offset: at, bytes: len, lsn: batch.lsn };
@@ -359,7 +364,7 @@ fn scan(source: &mut Source) -> Result<Scanned, LogError> {
     Ok(Scanned { segment, batches, end: at })
 }
 
-/// Searches so many bytes for valid batches with LSNs from `next` on.
+/// Searches `bytes` bytes, starting at `from`, for valid batches with an LSN of at least `next`.
 fn beyond(source: &mut Source, from: u64, bytes: u64, next: u64) -> Result<Beyond, LogError> {
     let mut found = Beyond::default();
     let mut at = from;

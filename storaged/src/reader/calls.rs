@@ -1,7 +1,7 @@
-//! The calls of a reader: those in its ring, those that wait until something is applied, and the replies.
+//! Tracks a reader's calls: those in its ring, those parked until an entry is applied, and their replies.
 //!
-//! No wake-up is lost: the reader sets `has_parked`, then looks at the store again, then sleeps; the store changes, then looks at
-//! `has_parked`. Non-goals: no order among calls, no wait without a deadline.
+//! No wake-up is lost. The reader sets `has_parked`, checks the store again, and then sleeps. The store applies a
+//! change, and then checks `has_parked`. Calls may complete in any order, and every wait has a deadline.
 
 use crate::state::Store;
 use mareedb_ipc::wire::lasting::forwarded::{ReadError, ReadResponse};
@@ -14,13 +14,13 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering, fence};
 use std::time::{Duration, Instant};
 
-/// With so many bytes of replies that wait for room in the ring no further call is taken.
+/// Size of the reply backlog at which the reader stops accepting calls.
 const WAITING_BYTES_MAX: usize = 8 << 20;
 
 /// A call with its deadline.
 pub(super) type Call = (Instant, ReadCall);
 
-/// What the store has for a call.
+/// The store's result for a call.
 pub(super) enum Found {
     Keys(Result<ReadResponse, ReadError>),
     Answer(Result<Answer, InquiryError>),
@@ -30,17 +30,18 @@ pub(super) struct Calls {
     sender: Sender,
     receiver: Receiver,
     awaiting_index: Vec<Call>,
-    /// There may be hundreds, which cost nothing until their revision is there.
+    /// Calls that wait for a revision. There may be hundreds, and they cost nothing until the revision is applied.
     awaiting_revision: BTreeMap<(GroupId, Revision), Vec<Call>>,
-    /// Parked calls that are to be tried again.
+    /// Parked calls that are ready to be retried.
     due: VecDeque<Call>,
-    /// Whether the store has to ring.
+    /// Whether the store must ring the doorbell after it applies entries.
     has_parked: Arc<AtomicBool>,
     replies: Backlog,
 }
 
 impl Calls {
-    /// Says that the reader is up. `has_parked` tells the store whether it has to ring.
+    /// Creates the call queues and announces that the reader is up. The store reads `has_parked` to decide whether to
+    /// ring the doorbell.
     pub(super) fn new(sender: Sender, receiver: Receiver, has_parked: Arc<AtomicBool>) -> Calls {
         let up = ReadReply::Up { attachment: sender.attachment() };
         let mut calls = Calls {
@@ -60,7 +61,7 @@ impl Calls {
         self.replies.bytes() < WAITING_BYTES_MAX
     }
 
-    /// The next call in the ring.
+    /// Receives the next call from the ring, unless the reply backlog is full.
     pub(super) fn receive(&mut self) -> Result<Option<Call>, RingError> {
         if !self.has_room() {
             return Ok(None);
@@ -68,23 +69,25 @@ impl Calls {
         let Some((sent, end)) = self.receiver.try_recv::<SentReadCall>()? else {
             return Ok(None);
         };
-        // Before it is served, so that a call that ends this process does not end its successor, too. gatewayd sends open calls again.
+        // Release the call before serving it, so that a call that crashes this process does not also crash its
+        // successor. gatewayd resends outstanding calls.
         self.receiver.release(end);
         Ok(Some((Instant::now() + sent.left(), sent.call)))
     }
 
-    /// Looks which of the parked calls are to be tried again.
+    /// Queues the parked calls that should be retried.
     pub(super) fn look_at_parked(&mut self, store: &Store) {
-        // Some may be left from a look of another thread, and be parked again.
+        // `due` may still hold calls from another thread's check, and they may be parked again.
         self.due.extend(self.awaiting_index.drain(..));
         let has_parked = !self.due.is_empty() || !self.awaiting_revision.is_empty();
         self.has_parked.store(has_parked, Ordering::Relaxed);
-        // Pairs with the fence of the store's listener: either that sees `has_parked`, or this look sees what was applied.
+        // Pairs with the fence in the store's listener. Either the listener sees `has_parked`, or this check sees the
+        // applied entries.
         fence(Ordering::SeqCst);
         self.take_due(store);
     }
 
-    /// Takes calls whose revision is there, or whose deadline has passed.
+    /// Queues the calls whose revision has been applied or whose deadline has passed.
     fn take_due(&mut self, store: &Store) {
         let now = Instant::now();
         let mut newest: Option<(GroupId, Option<Revision>)> = None;
@@ -102,12 +105,13 @@ impl Calls {
         });
     }
 
-    /// The next of the calls that [`Calls::look_at_parked`] has found.
+    /// Returns the next call that [`Calls::check_parked`] has queued.
     pub(super) fn next_due(&mut self) -> Option<Call> {
         if self.has_room() { self.due.pop_front() } else { None }
     }
 
-    /// Sends the replies. `Some`: sleep so long, or until the doorbell rings.
+    /// Sends the queued replies. Returns how long the caller may sleep on the doorbell, or `None` if there is more
+    /// work.
     pub(super) fn send(&mut self) -> Result<Option<Duration>, RingError> {
         let rung = self.replies.flush(&mut self.sender)?;
         if !rung || (self.has_room() && (!self.due.is_empty() || !self.receiver.arm()?)) {
@@ -121,7 +125,7 @@ impl Calls {
         Ok(Some(sleep.unwrap_or(longest).min(longest)))
     }
 
-    /// Bytes of the largest reply.
+    /// Returns the maximum size of a reply.
     pub(super) fn message_bytes(&self) -> usize {
         self.sender.max_message()
     }
@@ -146,7 +150,7 @@ impl Calls {
         };
         let encoded = Encoded::of(&reply);
         if encoded.len() > self.message_bytes() {
-            // It was written under other limits than today's.
+            // The data was written under larger limits than the current ones.
             let result = Err(too_large().into());
             return self.reply(&ReadReply::Answer { call, result });
         }
@@ -158,7 +162,7 @@ impl Calls {
     }
 }
 
-/// The revision that a call waits for, if it has not found it.
+/// Returns the revision that a call must still wait for, if any.
 fn awaited(call: &ReadCall, found: &Found) -> Option<(GroupId, Revision)> {
     match (&call.read, found) {
         _ if !call.awaits_revision => None,
@@ -176,10 +180,10 @@ fn awaited(call: &ReadCall, found: &Found) -> Option<(GroupId, Revision)> {
 }
 
 fn too_large() -> ReadError {
-    ReadError::Storage("the value does not fit into a message".into())
+    ReadError::Storage("the value is too large for the node's read ring (ipc.read_ring_bytes)".into())
 }
 
-/// Cuts a response to what fits into a message of the ring: the caller reads on from where it ends.
+/// Truncates a response to fit into one ring message. The caller continues reading after the last item.
 fn truncate(result: Result<ReadResponse, ReadError>, max: usize) -> Result<ReadResponse, ReadError> {
     let mut response = result?;
     let mut bytes = 256;

@@ -1,10 +1,12 @@
-//! A reader: serves gatewayd's reads on a ring of its own, and parks those whose index, or revision, is not applied yet.
+//! A reader serves gatewayd's reads on a dedicated ring, and parks those whose index or revision is not applied yet.
 //!
-//! One of its threads serves the ring. When a long read holds that thread up, a spare one takes over, so that nobody waits for what somebody else
-//! scans. While no thread is spare, reads that may be long wait, and gets do not.
+//! One of the reader's threads serves the ring. When a long read blocks that thread, a spare thread takes over, so that
+//! one client's scan does not delay other clients. While there is no spare thread, potentially long reads wait, but
+//! gets do not.
 //!
-//! The serving thread sleeps on one doorbell. gatewayd rings it for calls and for room in the ring, the store for applied batches, but only while calls
-//! are parked, and a thread that has ended a long read for its reply. A call whose deadline has passed is not carried out, so that it does not hold up others.
+//! The serving thread sleeps on one doorbell. gatewayd rings it after sending calls or freeing ring space. The store
+//! rings it after applying a batch, but only while calls are parked. A thread that finishes a long read rings it to
+//! have its reply sent. Expired calls are not executed, so that they do not delay others.
 
 mod calls;
 
@@ -23,12 +25,12 @@ use std::sync::atomic::{AtomicBool, Ordering, fence};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-/// Threads of a reader. All but one may be in long reads.
+/// Number of threads per reader. All but one may be executing long reads.
 const THREADS: usize = 4;
-/// A read that takes longer is a long one.
+/// Duration after which a read counts as long.
 const SHORT: Duration = Duration::from_millis(1);
 
-/// What a reader has.
+/// The resources that a reader is started with.
 pub struct Parts {
     /// State machines to read.
     pub store: Store,
@@ -36,21 +38,21 @@ pub struct Parts {
     pub sender: Sender,
     /// Calls from gatewayd.
     pub receiver: Receiver,
-    /// The reader sleeps on it.
+    /// The doorbell on which the reader sleeps.
     pub bell: Bell,
-    /// Its ringing end.
+    /// The ringing end of the reader's doorbell.
     pub ringer: Arc<Bell>,
 }
 
-/// Starts the threads of a reader, which end only when its ring is corrupt.
+/// Starts a reader's threads, which exit only if its ring is corrupt.
 ///
 /// # Errors
-/// The system gives no thread, or no timer.
+/// Returns an error if a thread or the timer cannot be created.
 pub fn spawn(parts: Parts, name: &str) -> io::Result<Vec<JoinHandle<RingError>>> {
     let has_parked = Arc::new(AtomicBool::new(false));
     let (ringer, is_awaited) = (parts.ringer.clone(), has_parked.clone());
     parts.store.on_applied(Arc::new(move || {
-        // Pairs with the fence in `Calls::look_at_parked`.
+        // Pairs with the fence in `Calls::check_parked`.
         fence(Ordering::SeqCst);
         if is_awaited.load(Ordering::Relaxed) {
             ringer.ring();
@@ -78,24 +80,25 @@ pub fn spawn(parts: Parts, name: &str) -> io::Result<Vec<JoinHandle<RingError>>>
 
 struct Reader {
     store: Store,
-    /// The serving thread sleeps on it.
+    /// The doorbell on which the serving thread sleeps.
     bell: Bell,
     ringer: Arc<Bell>,
-    /// Expires when a read that may be long has taken so long.
+    /// Expires when a read has run for [`LONG_READ_THRESHOLD`].
     timer: TimerFd,
     /// Locked by the spare thread that waits for the timer. The others wait for the lock.
     next: Mutex<()>,
     serving: Mutex<Serving>,
 }
 
-/// What the serving thread has. It is locked but for reads and sleep, so that the ring has one consumer and one producer at a time (RING-8).
+/// The serving thread's state. It is unlocked only during reads and sleep, so that the ring has one consumer and one
+/// producer at a time (RING-8).
 struct Serving {
     calls: Calls,
-    /// How often another thread has taken over.
+    /// Number of times that another thread has taken over.
     takeovers: u64,
-    /// Threads that could take over.
+    /// Number of threads available to take over.
     spares: usize,
-    /// Whether the serving thread is in a read that may be long.
+    /// Whether the serving thread is executing a potentially long read.
     may_be_long: bool,
 }
 
@@ -112,11 +115,11 @@ impl Reader {
         }
     }
 
-    /// Waits until a long read holds up the serving thread, and takes over.
+    /// Waits until a long read blocks the serving thread, and then takes over.
     fn take_over(&self) {
         let _next = self.next.lock();
         loop {
-            // If it is interrupted, this looks too early, which does no harm.
+            // An interrupted wait only causes an early check, which is harmless.
             let _ = self.timer.wait();
             let mut serving = self.serving.lock();
             if std::mem::take(&mut serving.may_be_long) {
@@ -148,9 +151,9 @@ impl Reader {
         }
     }
 
-    /// Carries out a call, or parks it. `false`: it took long, and another thread has taken over.
+    /// Executes or parks a call. Returns `false` if another thread took over in the meantime.
     fn carry_out(&self, serving: &mut MutexGuard<'_, Serving>, (deadline, call): Call) -> bool {
-        // The newest version of one key is looked up, and a page of the index of changes is short. All else may step over many.
+        // Getting a key's newest version or a page of the change index is cheap. Other reads may scan many entries.
         let may_be_long = match &call.read {
             Read::Keys(read) => !matches!(read.query, Query::Get { revision: None, .. }),
             Read::Inquiry(inquiry) => !matches!(
@@ -159,7 +162,7 @@ impl Reader {
             ),
         };
         let is_possible = !may_be_long || serving.spares > 0;
-        // A call that waited for a revision in vain is answered with the newest one.
+        // A call that timed out waiting for a revision is still executed, so that it reports the newest revision.
         let is_wanted = Instant::now() < deadline || call.awaits_revision;
         if !is_possible || !is_wanted {
             let found = match call.read {
@@ -173,7 +176,7 @@ impl Reader {
             serving.may_be_long = true;
             let end = Expiration::OneShot(TimeSpec::from(SHORT));
             let set = self.timer.set(end, TimerSetTimeFlags::empty());
-            set.expect("a timer takes any time");
+            set.expect("setting the timer cannot fail");
         }
         let takeovers = serving.takeovers;
         let message_bytes = serving.calls.message_bytes();
@@ -187,7 +190,7 @@ impl Reader {
             return true;
         }
         serving.spares += 1;
-        // For the reply, and for calls that were left out.
+        // Wake the serving thread to send the reply and to retry deferred calls.
         self.ringer.ring();
         false
     }

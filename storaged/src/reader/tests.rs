@@ -1,4 +1,4 @@
-//! Tests of a reader over real rings; the test acts as gatewayd.
+//! Tests a reader over real rings, with the test acting as gatewayd.
 
 use super::*;
 use crate::state::StoreOptions;
@@ -76,7 +76,7 @@ impl Scene {
         decode(&outcomes[0].1).unwrap()
     }
 
-    /// Gives the index of the entry.
+    /// Applies a put and returns the index of its entry.
     fn put(&mut self, key: &[u8], value: &[u8]) -> u64 {
         let origin = SessionRef { session: RandomId(1), sequence: self.next, low_water: self.next };
         let op = Op::Put { key: Bytes::copy_from_slice(key), value: Bytes::copy_from_slice(value) };
@@ -155,7 +155,7 @@ fn a_reader_sends_up_and_then_answers() {
     assert_eq!(scene.answer(), (8, Err(ReadError::NotApplied)));
 }
 
-/// One thread reads for the first call when another one takes over.
+/// Simulates a takeover while one thread is executing the first call.
 #[test]
 fn the_store_rings_for_calls_that_a_thread_has_left_to_the_next() {
     let scene = Scene::new();
@@ -182,7 +182,7 @@ fn a_call_for_a_future_revision_waits_if_it_awaits_it() {
     scene.put(b"k", b"old");
     let _reader = scene.start();
     scene.up();
-    // The clock of the log goes by its indexes here.
+    // In these tests, revisions are derived from log indexes.
     let next = Revision::from_unix_ms(scene.next + 1);
     let call_at_next = |scene: &Scene, call, awaits_revision, wait| {
         let mut call = scene.range_call(call, 0, wait);
@@ -240,7 +240,7 @@ fn an_inquiry_for_changes_waits_until_an_entry_is_applied() {
             other => panic!("{other:?}"),
         }
     };
-    // Calls are taken in order: the first one is parked by now.
+    // Calls are received in order, so the first one is parked by now.
     let (call, empty) = page(&mut scene);
     assert_eq!((call, empty.changes, empty.upto), (2, Vec::new(), after));
     scene.put(b"new", b"v");
@@ -283,7 +283,7 @@ fn a_call_whose_index_is_not_applied_in_time_is_answered_so() {
 fn a_call_whose_deadline_has_passed_is_not_carried_out() {
     let mut scene = Scene::new();
     let index = scene.put(b"k", b"v");
-    // It waited in the ring while the reader was busy, or not there.
+    // Simulate a call that waited in the ring while the reader was busy or down.
     let mut late = SentReadCall::now(scene.range_call(1, index, Duration::from_millis(5)));
     late.sent_us -= 6_000;
     scene.send(&late);
@@ -297,7 +297,7 @@ fn a_call_whose_deadline_has_passed_is_not_carried_out() {
     assert_eq!((call, result.unwrap().applied_index), (2, index));
 }
 
-/// Otherwise a call that ends the process would end each of its successors, too.
+/// If a call that crashes the process stayed in the ring, it would also crash every successor.
 #[test]
 fn a_call_has_left_the_ring_when_it_is_carried_out() {
     let mut scene = Scene::new();
@@ -313,7 +313,7 @@ fn a_call_has_left_the_ring_when_it_is_carried_out() {
             break;
         }
         if scene.sender.arm_progress(head).unwrap() {
-            assert!(scene.bell.wait(Some(LONG)), "it is still in the ring");
+            assert!(scene.bell.wait(Some(LONG)), "the call is still in the ring");
         }
     }
     drop(held);
@@ -329,7 +329,7 @@ fn no_wake_up_is_lost_between_parking_and_applying() {
     for _ in 0..2000 {
         let index = scene.next;
         scene.call(index, index, LONG);
-        // At this moment the reader is anywhere between reading the call and sleeping.
+        // At this point, the reader may be anywhere between receiving the call and sleeping.
         scene.put(b"k", b"v");
         let (call, result) = scene.answer();
         assert_eq!(call, index);
@@ -345,7 +345,7 @@ fn answers_wait_for_room_and_large_ones_are_cut() {
     }
     let _reader = scene.start();
     scene.up();
-    // A ring of 1 MiB takes messages of a quarter: two values fit into one, and five answers into the ring.
+    // A 1 MiB ring carries messages of up to 256 KiB, so a response holds two values and the ring holds five responses.
     for call in 0..40 {
         scene.call(call, 0, LONG);
     }
@@ -390,7 +390,7 @@ fn a_key_is_read_while_others_scan() {
     let _reader = scene.start();
     scene.up();
     let store = scene.store.clone();
-    // Each time more than there are threads.
+    // Each round sends more scans than there are threads.
     let scans = 0..2 * THREADS as u64;
     for round in 0..3 {
         store.hold_ranges(FIRST_DATA_GROUP, || {
@@ -421,7 +421,7 @@ fn a_key_is_read_while_others_scan() {
 #[test]
 fn a_restarted_reader_sends_up_and_serves_the_calls_that_are_left() {
     let mut scene = Scene::new();
-    // Instead of a reader that ends: a first attachment is enough.
+    // An earlier attachment is enough to simulate a reader that has exited.
     let first = {
         let mut storage = scene.node.attach(Role::Storage);
         storage.sender(Role::Gateway, LANE).attachment()

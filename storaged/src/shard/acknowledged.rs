@@ -1,11 +1,11 @@
-//! How far each log was acknowledged.
+//! Tracks the last acknowledged batch of each log.
 
 use mareedb_ipc::{BoardWriter, Cell, LogEnd};
 use parking_lot::Mutex;
 use std::sync::Arc;
 
-/// The last acknowledged batch of each log, on the board, which outlives this process: a successor that recovers less knows that
-/// something is missing (LOG-3).
+/// The last acknowledged batch of each log. It is stored on the status page, which outlives this process, so that a
+/// successor that recovers fewer batches detects the loss (LOG-3).
 #[derive(Clone)]
 pub struct Acknowledged {
     board: BoardWriter,
@@ -13,19 +13,19 @@ pub struct Acknowledged {
 }
 
 impl Acknowledged {
-    /// Reads what a predecessor left.
+    /// Loads the values that a predecessor left on the status page.
     pub fn new(board: BoardWriter) -> Acknowledged {
         let batches = board.reader().read(Cell::LogEnds).unwrap_or_default();
         Acknowledged { board, batches: Arc::new(Mutex::new(batches)) }
     }
 
-    /// The last acknowledged batch; 0: none is known.
+    /// Returns a shard's last acknowledged batch, or 0 if unknown.
     pub fn get(&self, shard: u16) -> u64 {
         let batches = self.batches.lock();
         batches.iter().find(|end| end.shard == shard).map_or(0, |end| end.batch)
     }
 
-    /// To be called before the ring's head acknowledges the batch.
+    /// Records a batch as acknowledged. Call this before the ring's head moves past the batch.
     pub fn set(&self, shard: u16, batch: u64) {
         let mut batches = self.batches.lock();
         match batches.iter_mut().find(|end| end.shard == shard) {

@@ -10,13 +10,13 @@ use mareedb_ipc::wire::storage::{StorageAnswer, StorageRequest};
 use mareedb_ipc::wire::{GroupId, LogPosition};
 use mareedb_ipc::world::{Failpoint, failpoint, is_simulated};
 
-/// Applying waits for a flush while more than `storage.unflushed_bytes_max` times this is in memory.
+/// Multiple of `storage.unflushed_bytes_max` above which the apply thread blocks on a flush.
 const UNFLUSHED_FACTOR: u64 = 4;
-/// The most bytes that an answer takes beside its outcomes.
+/// Maximum size of a response, excluding its outcomes.
 const ANSWER_EXTRA_BYTES: usize = 256;
-/// The most bytes that an outcome takes beside its content.
+/// Maximum encoding overhead of an outcome.
 const OUTCOME_EXTRA_BYTES: usize = 20;
-/// Bytes of entries that are applied at once.
+/// Maximum size of the entries that are applied in one batch.
 const APPLY_BYTES_MAX: usize = 1 << 20;
 
 pub(super) fn serve(shared: &Shared, jobs: &Receiver<ApplyJob>) -> Result<(), Ended> {
@@ -28,7 +28,7 @@ pub(super) fn serve_one(shared: &Shared, job: ApplyJob) -> Result<(), Ended> {
         ApplyJob::Request(request) => serve_request(shared, request),
         ApplyJob::Drop(group, replica) => {
             shared.store.drop_replica(group, replica)?;
-            tracing::info!(%group, %replica, "the replica is dropped");
+            tracing::info!(%group, %replica, "dropped the replica");
             shared.report(|reports| reports.replica_dropped = true);
             Ok(())
         }
@@ -67,7 +67,7 @@ fn carry_out(shared: &Shared, request: Request) -> Result<(), Ended> {
         StorageRequest::Cut { group, parent } => {
             report_install(shared, request, group, shared.store.cut(group, parent))?
         }
-        _ => return Err(Ended::broken("a request that applies nothing")),
+        _ => return Err(Ended::broken("the apply thread received an unexpected request")),
     }
     Ok(())
 }
@@ -79,33 +79,36 @@ fn report_install(
     installed: Result<SnapshotMeta, StoreError>,
 ) -> Result<(), Ended> {
     match installed {
-        // Answered once the log has its record.
+        // The response is sent once the installation is recorded in the log.
         Ok(meta) => shared.report(|reports| {
             reports.installed.push(Installed { request: Some(request), group, meta });
         }),
-        // Not answered: it is unknown which state is in force, and a wrong answer breaks RAFT-2. consensusd asks the next storaged
-        // again, which sees it.
+        // Exit without responding. It is unknown which state is in effect, and a wrong response would violate RAFT-2.
+        // consensusd retries with the next storaged, which can determine the state.
         Err(error @ StoreError::Unsettled(_)) => return Err(error.into()),
         Err(error) => shared.answer(request, Err(error)),
     }
     Ok(())
 }
 
-/// TL-6: a copy for a rebuild ends within the log, which so has all entries after it. It may be older than the state that it replaces.
+/// Checks that the snapshot for a rebuild ends within the log, so that the log has all later entries (TL-6). The
+/// snapshot may be older than the state that it replaces.
 fn check_log_follows(shared: &Shared, group: GroupId, meta: &SnapshotMeta) -> Result<(), StoreError> {
     let log = shared.log.lock();
     let purged = log.index.groups.get(&group).and_then(|state| state.purged);
     match meta.last_applied {
         Some(end) if Some(end) >= purged && !log.index.lacks(group, end) => Ok(()),
         end => Err(StoreError::Refused(format!(
-            "the log does not go on from the copy's end, entry {}",
+            "the log does not continue from entry {}, at which the snapshot ends",
             end.map_or(0, |end| end.index)
         ))),
     }
 }
 
-/// Applies the entries up to `upto`. A state machine that cannot apply a committed entry must not go on: then the process ends, or the
-/// replica goes into quarantine. There it answers without applying, so that its group goes on voting and storing the log.
+/// Applies the entries up to `upto`.
+///
+/// A state machine that cannot apply a committed entry must not continue, so either the process exits or the replica is
+/// quarantined. A quarantined replica responds without applying, so that it can keep voting and storing the log.
 fn apply_entries(
     shared: &Shared,
     group: GroupId,
@@ -126,7 +129,7 @@ fn apply_entries(
     while from <= upto.index && !shared.store.is_quarantined(group) {
         let plan = shared.log.lock().plan(group, from, upto.index + 1, APPLY_BYTES_MAX);
         if plan.is_empty() {
-            let message = format!("{group}: entry {from} is not in the log, apply goes up to {upto}");
+            let message = format!("{group}: entry {from} is not in the log; cannot apply up to {upto}");
             return Ok(StorageAnswer::Failed { message });
         }
         let entries = plan.fetch(&*disk)?;
@@ -135,13 +138,13 @@ fn apply_entries(
             && last.position != upto
         {
             return Err(Ended::broken(format!(
-                "RAFT-2: {group}: apply goes up to {upto}, the log has {} there",
+                "RAFT-2: {group}: cannot apply up to {upto}, because the log has entry {} at that index",
                 last.position
             )));
         }
         from += entries.len() as u64;
         for outcome in shared.store.apply(group, &entries, results_from)? {
-            // consensusd asks for the others again.
+            // consensusd requests the outcomes that do not fit again.
             bytes += outcome.1.len() + OUTCOME_EXTRA_BYTES;
             if bytes > room {
                 break;
@@ -154,8 +157,9 @@ fn apply_entries(
             crate::status_page::update_space(&shared.board, &shared.store, shared.store.dir());
         }
         if unflushed > UNFLUSHED_FACTOR * shared.unflushed_bytes_max {
-            // Backpressure: the flushing thread does not keep up. Applying does not wait for room on a full disk, which would not help:
-            // what is not flushed is bounded by the log, which gets no room then either, and the data that it supersedes.
+            // Apply backpressure, because the flush thread is falling behind. Waiting for space on a full disk would
+            // not help. The unflushed data is bounded by the log, which cannot grow either, and by the data that it
+            // supersedes.
             if let Err(error) = shared.store.flush_all()
                 && !error.is_disk_full()
             {

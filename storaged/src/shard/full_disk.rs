@@ -1,22 +1,22 @@
-//! Reports work that waits for room on a full disk.
+//! Logs operations that are blocked by a full disk.
 
 use std::fmt::Arguments;
 
-/// Whether there was no room for a piece of work when it was tried last. Only a change is reported, not each try: the journal may be on
-/// the same disk.
+/// Tracks whether an operation's last attempt hit a full disk. Only transitions are logged, because the system journal
+/// may be on the same disk.
 #[derive(Default)]
 pub(crate) struct FullDisk(bool);
 
 impl FullDisk {
-    /// To be called after each try. `what`: the work, and its error.
+    /// Records the result of an attempt. `message` describes the operation and its error.
     pub(crate) fn report(&mut self, full: bool, what: Arguments<'_>) {
         if std::mem::replace(&mut self.0, full) == full {
             return;
         }
         if full {
-            tracing::error!("{what}; tried again until there is room");
+            tracing::error!("{what}; retrying until disk space is available");
         } else {
-            tracing::info!("{what}: the disk has room again");
+            tracing::info!("{what}: disk space is available again");
         }
     }
 }

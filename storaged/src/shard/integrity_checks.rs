@@ -1,4 +1,5 @@
-//! The thread that computes seals and compares files with their checksums. It takes processor time after writes, as merges do.
+//! The thread that computes seals and verifies file checksums. Like compaction, it runs at a lower priority than
+//! writes.
 
 use super::full_disk::FullDisk;
 use super::maintenance::yield_to_writes;
@@ -9,7 +10,7 @@ use flume::{Receiver, RecvTimeoutError};
 use mareedb_ipc::world::now;
 use std::time::{Duration, Instant};
 
-/// How often it looks for a seal to compute, and at the files.
+/// Interval at which the thread checks for pending seals and scrubs files.
 const INTERVAL: Duration = Duration::from_secs(1);
 
 pub(super) fn run(shared: &Shared, jobs: &Receiver<Never>) -> Result<(), Ended> {
@@ -37,7 +38,7 @@ impl Auditor {
         Auditor { last_scrub: now(), full: FullDisk::default() }
     }
 
-    /// Does what is due. Returns whether a seal has more steps.
+    /// Runs the scrub and seal steps that are due. Returns whether a seal has more steps.
     pub(super) fn turn(&mut self, store: &Store) -> Result<bool, Ended> {
         let mut scrubbed = Ok(());
         if now().saturating_duration_since(self.last_scrub) >= INTERVAL {
@@ -47,7 +48,7 @@ impl Auditor {
         let sealed = store.compute_seals();
         let has_more = matches!(sealed, Ok(true));
         match sealed.and(scrubbed) {
-            // The standings hold in memory, and the next scrub saves them.
+            // The integrity statuses remain in effect in memory, and the next scrub saves them.
             Err(error) if error.is_disk_full() => {
                 self.full.report(true, format_args!("manifest: {error}"));
             }

@@ -1,5 +1,5 @@
-//! The threads that flush trees, collect old versions and merge files. On a full disk they try again: nothing is lost meanwhile, since
-//! the log has it.
+//! The threads that flush trees, garbage-collect old versions and compact files. They retry on a full disk. No data is
+//! lost meanwhile, because it is still in the log.
 
 use super::full_disk::FullDisk;
 use super::threads::{Installed, MaintenanceJob, Never, Request, Shared};
@@ -10,11 +10,13 @@ use mareedb_ipc::world::now;
 use nix::libc;
 use std::time::{Duration, Instant};
 
-/// How often trees with enough for a file are flushed: a restart applies the rest again.
+/// Interval at which the trees are flushed if they hold enough data for a file. A restart reapplies the rest from the
+/// log.
 const FLUSH_INTERVAL: Duration = Duration::from_secs(2);
-/// How often unflushed bytes are checked.
+/// Interval at which the amount of unflushed data is checked.
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);
-/// How often old versions are collected and files merged, unless there is more to merge: flushes come as fast as writes do.
+/// Interval between rounds of garbage collection and compaction. There is no pause while work remains, because flushes
+/// keep pace with writes.
 const MERGE_INTERVAL: Duration = Duration::from_secs(1);
 
 pub(super) fn run(shared: &Shared, jobs: &Receiver<MaintenanceJob>) -> Result<(), Ended> {
@@ -29,11 +31,11 @@ pub(super) fn run(shared: &Shared, jobs: &Receiver<MaintenanceJob>) -> Result<()
     }
 }
 
-/// Flushes trees for requests, and when there is enough to flush.
+/// Flushes trees on request, and when enough unflushed data has accumulated.
 pub(super) struct Maintainer {
     last_flush: Instant,
     flush_full: FullDisk,
-    /// `BuildSnapshot` requests without an answer.
+    /// `BuildSnapshot` requests that await a response.
     requests: Vec<Request>,
     requests_full: FullDisk,
 }
@@ -52,7 +54,7 @@ impl Maintainer {
         match job {
             MaintenanceJob::BuildSnapshot(request) => self.requests.push(request),
             MaintenanceJob::Installed(Installed { request, group, meta }) => {
-                // SM-9: before the installation, or anything after it, is acknowledged.
+                // SM-9: record this before the installation, or anything after it, is acknowledged.
                 shared.store.snapshot_logged(group, &meta)?;
                 if let Some(request) = request {
                     let body = StorageAnswer::Snapshot(meta);
@@ -61,9 +63,9 @@ impl Maintainer {
             }
             MaintenanceJob::Finish => {
                 match shared.store.flush_all() {
-                    // The next start applies it from the log.
+                    // The next startup reapplies the unflushed entries from the log.
                     Err(error) if error.is_disk_full() => {
-                        self.flush_full.report(true, format_args!("the last flush: {error}"));
+                        self.flush_full.report(true, format_args!("final flush: {error}"));
                     }
                     done => done?,
                 }
@@ -73,16 +75,18 @@ impl Maintainer {
         Ok(())
     }
 
-    /// To be called every [`CHECK_INTERVAL`], and after each [`Maintainer::serve`].
+    /// Runs the flushes that are requested or due. Call this every [`CHECK_INTERVAL`], and after each
+    /// [`Maintainer::serve`].
     pub(super) fn flush_due(&mut self, shared: &Shared) -> Result<(), Ended> {
         for request in std::mem::take(&mut self.requests) {
             let StorageRequest::BuildSnapshot { group } = request.body else {
-                return Err(Ended::broken("a request that flushes nothing"));
+                return Err(Ended::broken("the flush thread received an unexpected request"));
             };
             match shared.store.flush(group) {
-                // The answer waits for room, since an error would end the group, again and again. Until then the log is kept.
+                // Delay the response until there is space, because an error would stop the group repeatedly. The log is
+                // retained meanwhile.
                 Err(error) if error.is_disk_full() => {
-                    self.requests_full.report(true, format_args!("a snapshot of {group}: {error}"));
+                    self.requests_full.report(true, format_args!("snapshot of {group}: {error}"));
                     self.requests.push(request);
                 }
                 done => shared.answer(request.number, done.map(StorageAnswer::Snapshot)),
@@ -97,7 +101,7 @@ impl Maintainer {
         if due || unflushed > shared.unflushed_bytes_max {
             self.last_flush = now();
             match shared.store.flush_all() {
-                // The board shows the free bytes, and the next call tries again.
+                // The status page reports the free space, and the next call retries.
                 Err(error) if error.is_disk_full() => {
                     self.flush_full.report(true, format_args!("flush: {error}"));
                 }
@@ -111,18 +115,19 @@ impl Maintainer {
     }
 }
 
-/// Lowers this thread's priority: a merge takes a processor for seconds, and a write that is under way needs one for microseconds in each daemon. Where all
-/// processors are busy, merges still get a third of what another thread does.
+/// Lowers this thread's priority. A compaction occupies a CPU for seconds, whereas a write needs one for only
+/// microseconds in each daemon. When all CPUs are busy, compactions still get a third of a normal thread's share.
 pub(super) fn yield_to_writes() {
     const NICE: libc::c_int = 5;
-    // SAFETY: it only changes how the calling thread, which 0 means on Linux, is scheduled.
+    // SAFETY: the call only changes the scheduling priority of the calling thread, which the id 0 denotes on Linux.
     let failed = unsafe { libc::setpriority(libc::PRIO_PROCESS, 0, NICE) };
     if failed != 0 {
-        tracing::debug!("merges run at the priority of writes");
+        tracing::debug!("cannot lower the thread priority; compactions run at the same priority as writes");
     }
 }
 
-/// Collects old versions and merges files; the flushing thread must not wait for a large merge.
+/// Garbage-collects old versions and compacts files. This has its own thread, so that flushes never wait for a large
+/// compaction.
 pub(super) fn merge(shared: &Shared, jobs: &Receiver<Never>) -> Result<(), Ended> {
     yield_to_writes();
     let mut full = FullDisk::default();
@@ -137,7 +142,7 @@ pub(super) fn merge(shared: &Shared, jobs: &Receiver<Never>) -> Result<(), Ended
     }
 }
 
-/// Returns whether there was anything to merge.
+/// Runs one round of compaction, and returns whether there was any work.
 pub(super) fn merge_once(shared: &Shared, full: &mut FullDisk) -> Result<bool, Ended> {
     match shared.store.maintain() {
         Err(error) if error.is_disk_full() => {

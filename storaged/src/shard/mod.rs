@@ -1,12 +1,13 @@
-//! A shard: the task that owns a log, and the threads beside it. It runs on an executor over io_uring, or, where the system refuses that,
-//! on a thread of its own with others that write.
+//! A shard consists of the task that owns a log, and its worker threads. The task runs on an io_uring executor. If
+//! io_uring is unavailable, it runs on a dedicated thread and delegates writes to other threads.
 //!
-//! The ring from consensusd is one ordered stream. Operations that came together are written as one batch; the ring's head moves past a
-//! message once everything logged before it is durable, which is the acknowledgement. Requests are dispatched when the head reaches
-//! them, so that they see, and apply, durable entries only.
+//! The ring from consensusd is one ordered stream. Operations that arrive together are written as one batch. The ring's
+//! head acknowledges a message by moving past it, once everything logged up to that message is durable. Requests are
+//! dispatched when the head reaches them, so that they see and apply only durable entries.
 //!
-//! The task never blocks for the disk and never holds the log's lock across a wait: what blocks is done by the threads, which lock the log
-//! only to look something up. So a disk that stalls is reported as such, and is not taken for a daemon that hangs.
+//! The task never blocks on the disk, and never holds the log's lock while it waits. Blocking work runs on the worker
+//! threads, which lock the log only for lookups. A stalled disk is therefore reported as such, and is not mistaken for
+//! a hung daemon.
 
 mod acknowledged;
 mod apply;
@@ -43,16 +44,17 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64};
 use writer::BatchWriter;
 
-/// The log target under which the executor tells that its probe of a disk has failed, and nothing else. The writer makes it fail.
+/// The log target that the executor uses only to report a failed disk probe. The writer makes that probe fail on
+/// purpose.
 pub const PROBE_LOG_TARGET: &str = "glommio::reactor";
 
-/// What a shard is started with.
+/// The resources that a shard is started with.
 pub struct Parts {
-    /// Names its log lane.
+    /// The shard's number, which identifies its log channel.
     pub number: u16,
     /// The ring from consensusd.
     pub receiver: Receiver,
-    /// Answers to consensusd.
+    /// Sends responses to consensusd.
     pub answers: Arc<Answers>,
     /// The ringing end of the shard's doorbell, for the threads.
     pub ringer: Arc<Bell>,
@@ -64,17 +66,17 @@ pub struct Parts {
     pub log_dir: PathBuf,
     /// The node's settings.
     pub config: Config,
-    /// Status board.
+    /// The status page of this process.
     pub board: BoardWriter,
-    /// How far each log was acknowledged.
+    /// The last acknowledged batch of each log.
     pub acknowledged: Acknowledged,
-    /// Counts turns of the main loop, as proof that it runs.
+    /// Number of main loop iterations, which serves as proof of liveness.
     pub turns: Arc<AtomicU64>,
-    /// Set when the shard is to stop.
+    /// Set to request that the shard stops.
     pub stop: Arc<AtomicBool>,
 }
 
-/// Runs the shard on this thread until it ends. It sleeps on the doorbell `bell`.
+/// Runs the shard on this thread until it exits. The shard sleeps on `doorbell` when idle.
 pub fn run(parts: Parts, bell: Bell) -> Ended {
     match parts.config.storage.io {
         StorageIo::Threads => on_threads(parts, bell),
@@ -90,26 +92,26 @@ fn on_io_uring(parts: Parts, bell: Bell) -> Ended {
             if parts.config.storage.io == StorageIo::Auto
                 && exit_code_without_executor(error.raw_os_error()) == ExitCode::OsUnfit =>
         {
-            tracing::warn!(%error, "io_uring was there when the node started, and is not any more: the log is written by threads");
+            tracing::warn!(%error, "io_uring has become unavailable since the node started; falling back to threads for log writes");
             return on_threads(parts, bell);
         }
         Err(error) => {
             return Ended::Failed(
                 exit_code_without_executor(error.raw_os_error()),
-                format!("io_uring gives no executor: {error}; see docs/install.md"),
+                format!("cannot create an io_uring executor: {error}; see docs/install.md"),
             );
         }
     };
     parts.board.set(Gauge::ByThreads, 0);
     executor.run(async move {
-        // Several wake-ups count as one.
+        // Multiple wake-ups are coalesced.
         let (wake, woken) = mpsc::channel(1);
-        // SAFETY: the bell owned this stream socket, gives it away here, and nobody else uses it.
+        // SAFETY: the doorbell was the sole owner of this stream socket, and transfers ownership here.
         let stream = unsafe { UnixStream::from_raw_fd(bell.into_fd().into_raw_fd()) };
         let listener = glommio::spawn_local(listen(stream, wake.clone())).detach();
         let writer = writer::uring::Writer::new(StdDisk::unlocked(&parts.log_dir), wake);
         let ended = run_on(parts, writer, Executor(woken)).await;
-        // The supervisor may close the doorbell when the node ends, which would panic there.
+        // The supervisor may close the doorbell during shutdown, which would make the listener panic.
         listener.cancel();
         ended
     })
@@ -119,7 +121,7 @@ fn on_threads(parts: Parts, bell: Bell) -> Ended {
     parts.board.set(Gauge::ByThreads, 1);
     let disk = StdDisk::unlocked(&parts.log_dir);
     match writer::threads::Writer::new(disk, &parts.ringer) {
-        // Nothing in it waits for another task.
+        // The future never waits for another task, so `block_on` is sufficient.
         Ok(writer) => futures::executor::block_on(run_on(parts, writer, Thread(bell))),
         Err(error) => Ended::no_thread(&error),
     }
@@ -154,8 +156,8 @@ async fn run_on(parts: Parts, writer: impl BatchWriter, runtime: impl Runtime) -
     main_loop::ShardLoop::new(&shared, loop_parts).run(runtime).await
 }
 
-/// The exit code of a shard that got no executor. Memory and descriptors may be there at the next start; only a lasting error makes the
-/// machine unfit. After two such starts in a row the supervisor ends the node.
+/// Returns the exit code for a failure to create the executor. A shortage of memory or descriptors may be transient, so
+/// only other errors mark the system as unsupported. After two such startups in a row, the supervisor stops the node.
 fn exit_code_without_executor(executor_error: Option<i32>) -> ExitCode {
     match executor_error {
         Some(libc::ENOMEM | libc::EMFILE | libc::ENFILE | libc::EAGAIN) => ExitCode::Failed,
@@ -163,7 +165,7 @@ fn exit_code_without_executor(executor_error: Option<i32>) -> ExitCode {
     }
 }
 
-/// Opens the log's disk for each thread.
+/// Returns a factory that gives each thread its own handle to the log's disk.
 fn disk_at(log_dir: &Path) -> threads::Disks {
     let log_dir = log_dir.to_owned();
     Arc::new(move || Box::new(StdDisk::unlocked(&log_dir)))
@@ -172,21 +174,21 @@ fn disk_at(log_dir: &Path) -> threads::Disks {
 /// Wakes the main loop whenever the doorbell rings.
 ///
 /// # Panics
-/// The doorbell cannot be read: the shard would only turn now and then.
+/// Panics if the doorbell cannot be read, because the shard would then run only on its timer.
 async fn listen(mut stream: UnixStream, mut wake: mpsc::Sender<()>) {
     use futures::AsyncReadExt;
     let mut bytes = [0; 512];
     loop {
         match stream.read(&mut bytes).await {
             // The supervisor and the threads here keep the other end open.
-            Ok(0) => panic!("a doorbell was closed"),
+            Ok(0) => panic!("the shard's doorbell was closed"),
             Ok(_) => match wake.try_send(()) {
                 Err(error) if error.is_disconnected() => return,
                 // If the channel is full, the main loop is about to be woken.
                 _ => {}
             },
             Err(error) if error.kind() == ErrorKind::Interrupted => {}
-            Err(error) => panic!("a doorbell cannot be read: {error}"),
+            Err(error) => panic!("cannot read the shard's doorbell: {error}"),
         }
     }
 }

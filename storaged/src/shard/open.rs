@@ -1,4 +1,4 @@
-//! Opens the log of a shard at a start.
+//! Opens a shard's log at startup.
 
 use super::Answers;
 use super::full_disk::FullDisk;
@@ -17,7 +17,7 @@ use std::io;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-/// Pause before a full disk is tried again.
+/// Delay between retries on a full disk.
 const FULL_DISK_RETRY: Duration = Duration::from_secs(1);
 
 pub(crate) fn store_options(config: &Config) -> StoreOptions {
@@ -39,8 +39,8 @@ pub(crate) fn log_options(config: &Config, answers: &Answers, acknowledged: u64)
     }
 }
 
-/// Opens the log in a directory. While the disk has no room to begin a segment, it waits, and shows that on the board, until a signal
-/// comes.
+/// Opens the log in `log_dir`. If the disk has no space for a new segment, reports that on the status page and waits
+/// for space or a signal.
 pub(crate) fn open_shard_log(
     log_dir: &Path,
     options: LogOptions,
@@ -53,7 +53,7 @@ pub(crate) fn open_shard_log(
     beat();
     let (full, stopped) = (RefCell::new(FullDisk::default()), Cell::new(false));
     let await_room = |error: &io::Error| {
-        let what = format_args!("{}: the log cannot go on: {error}", log_dir.display());
+        let what = format_args!("{}: cannot create a log segment: {error}", log_dir.display());
         full.borrow_mut().report(true, what);
         board.set(Gauge::LogFull, 1);
         std::thread::sleep(FULL_DISK_RETRY);
@@ -65,11 +65,11 @@ pub(crate) fn open_shard_log(
     let log = open_log(&mut disk, options, store, log_dir, &beat, &await_room);
     let log = log.map_err(|ended| if stopped.get() { Ended::Stopped } else { ended })?;
     full.borrow_mut().report(false, format_args!("{}", log_dir.display()));
-    tracing::info!(took_ms = began.elapsed().as_millis(), batches = log.durable(), "the log is read back");
+    tracing::info!(took_ms = began.elapsed().as_millis(), batches = log.durable(), "recovered the log");
     Ok(log)
 }
 
-/// Names the directory of the log in the reason why storaged ends.
+/// Converts a log error into an exit reason that names the log directory.
 fn ended_by(log_dir: &Path, error: LogError) -> Ended {
     match Ended::from(error) {
         Ended::Failed(ExitCode::LogDamaged, why) => consistency::incomplete(ExitCode::LogDamaged, log_dir, &why),
@@ -78,7 +78,8 @@ fn ended_by(log_dir: &Path, error: LogError) -> Ended {
     }
 }
 
-/// Opens a log that fits the state machines, and creates replicas that only the log has.
+/// Opens a log, checks that it is consistent with the state machines, and creates the replicas that exist only in the
+/// log.
 pub(crate) fn open_log(
     disk: &mut dyn Disk,
     options: LogOptions,
@@ -94,16 +95,16 @@ pub(crate) fn open_log(
     }
     consistency::check(store, unsealed.index(), log_dir)?;
     let log = unsealed.seal(disk, beat, await_room).map_err(ended)?;
-    // A crash came when the log had just got the record.
+    // Complete drops that a crash interrupted just after they were logged.
     for (group, replica) in &log.index.dropped {
         store.drop_replica(*group, *replica)?;
     }
     for (group, state) in log.index.replicas() {
         if !store.has(*group, state.replica) && state.last.is_some() {
-            tracing::warn!(%group, dir = %store.dir().display(), "its state is missing; the log has all of it, and brings it back");
+            tracing::warn!(%group, dir = %store.dir().display(), "the replica's state is missing; rebuilding it from the log, which has all entries");
         }
         store.create_replica(*group, state.replica, state.range.clone())?;
-        // A crash came when the log had just got the record of a snapshot.
+        // Complete a snapshot installation that a crash interrupted just after it was logged.
         if let Some(meta) = store.persisted(*group)
             && let Some(applied) = meta.last_applied
             && !log.index.lacks(*group, applied)

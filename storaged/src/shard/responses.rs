@@ -5,7 +5,8 @@ use mareedb_ipc::wire::storage::{FromStorage, StorageAnswer};
 use mareedb_ipc::{Backlog, RingError, Sender};
 use parking_lot::Mutex;
 
-/// The sending end, and messages that wait for room: no more than consensusd has requests open.
+/// The sending end of the ring to consensusd, with a backlog of messages that wait for space. The number of outstanding
+/// consensusd requests bounds the backlog.
 pub struct Answers(Mutex<Inner>);
 
 struct Inner {
@@ -15,17 +16,17 @@ struct Inner {
 }
 
 impl Answers {
-    /// Takes over the sending end.
+    /// Wraps the sending end of the ring.
     pub fn new(sender: Sender) -> Answers {
         Answers(Mutex::new(Inner { sender, waiting: Backlog::default(), error: None }))
     }
 
-    /// Names this run of storaged.
+    /// Returns the attachment number, which identifies this run of storaged.
     pub fn attachment(&self) -> u64 {
         self.0.lock().sender.attachment()
     }
 
-    /// Sends a message now, or when there is room.
+    /// Sends a message, or queues it until the ring has space.
     pub fn send(&self, message: &FromStorage) {
         self.push(Encoded::of(message));
     }
@@ -33,7 +34,8 @@ impl Answers {
     fn push(&self, message: Encoded) {
         let mut inner = self.0.lock();
         inner.waiting.push(message);
-        // Until the queue is empty or consensusd will ring: not every thread comes back to flush it.
+        // Flush until the backlog is empty or consensusd is certain to ring the doorbell, because not every thread
+        // flushes again later.
         loop {
             match inner.flush() {
                 Ok(true) => return,
@@ -46,13 +48,13 @@ impl Answers {
         }
     }
 
-    /// Answers the request with this number.
+    /// Sends the response to the given request.
     pub fn answer(&self, request: u64, body: StorageAnswer) {
         let mut encoded = Encoded::of(&FromStorage::Answer { request, body });
         let max = self.message_max();
         if encoded.len() > max {
-            // The ring would not take it, and asking again would not make it smaller.
-            let message = format!("an answer of {} bytes, the ring carries {max}", encoded.len());
+            // The response can never fit into the ring, and a retry would not make it smaller.
+            let message = format!("a response of {} bytes exceeds the ring's message limit of {max} bytes", encoded.len());
             tracing::error!(request, message);
             let body = StorageAnswer::Failed { message };
             encoded = Encoded::of(&FromStorage::Answer { request, body });
@@ -60,15 +62,15 @@ impl Answers {
         self.push(encoded);
     }
 
-    /// Bytes of the largest message that the ring carries.
+    /// Returns the maximum size of a ring message.
     pub fn message_max(&self) -> usize {
         self.0.lock().sender.max_message()
     }
 
-    /// [`Backlog::flush`]
+    /// Moves queued messages into the ring. See [`Backlog::flush`] for the return value.
     ///
     /// # Errors
-    /// The ring is corrupt.
+    /// Returns an error if the ring is corrupt.
     pub fn flush(&self) -> Result<bool, RingError> {
         let mut inner = self.0.lock();
         if let Some(error) = inner.error.take() {

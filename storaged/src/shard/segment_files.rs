@@ -1,4 +1,4 @@
-//! The thread that creates, renames and deletes segment files, one after the other.
+//! The thread that creates, renames and deletes segment files, in order.
 
 use super::full_disk::FullDisk;
 use super::threads::Shared;
@@ -10,7 +10,7 @@ use flume::Receiver;
 use mareedb_ipc::Gauge;
 use std::time::Duration;
 
-/// Pause before a full disk is tried again.
+/// Delay between retries on a full disk.
 pub(super) const FULL_DISK_RETRY: Duration = Duration::from_secs(1);
 
 pub(super) fn serve(shared: &Shared, works: &Receiver<FileWork>) -> Result<(), Ended> {
@@ -25,7 +25,8 @@ pub(super) fn serve(shared: &Shared, works: &Receiver<FileWork>) -> Result<(), E
     Ok(())
 }
 
-/// `Ok(true)`: the disk is full; call [`retry`] after [`FULL_DISK_RETRY`].
+/// Runs one file operation. Returns `true` if the disk is full, in which case the caller must call [`retry`] after
+/// [`FULL_DISK_RETRY`].
 pub(super) fn serve_one(
     shared: &Shared,
     disk: &mut dyn Disk,
@@ -44,8 +45,8 @@ pub(super) fn serve_one(
         }
         Ok(()) => {}
         Err(error) if prepares && is_full(&error) => {
-            // Nothing is lost: what waits for the segment is not acknowledged, and the board shows a stalled disk. The log then prepares
-            // the segment anew, from an old file if one is spare by then.
+            // No data is lost, because records that wait for the segment are not acknowledged. The status page reports
+            // a stalled disk. The log later prepares the segment again, from a spare file if there is one by then.
             full.report(true, format_args!("{at}: {work:?}: {error}"));
             shared.board.set(Gauge::LogFull, 1);
             return Ok(true);

@@ -1,9 +1,18 @@
-//! Threads beside the main loop, for everything that may block: one applies entries ([`apply`]), one reads logs, one moves snapshots, one
-//! flushes trees and one merges their files ([`maintenance`]), one computes seals and checks files ([`integrity_checks`]), one creates replicas, one works on segment files ([`segment_files`]). They answer
-//! consensusd themselves, and leave [`Reports`] for the main loop.
+//! The shard's worker threads, which do all blocking work. There is one thread for each of these tasks:
 //!
-//! Their queues are flume's, since a thread that waits there sleeps at once. Those of std and crossbeam look again and again before, which
-//! took a sixth of a put's CPU.
+//! - applying entries ([`apply`])
+//! - reading the log
+//! - transferring snapshots
+//! - flushing trees ([`maintenance`])
+//! - compacting files ([`maintenance`])
+//! - computing seals and scrubbing files ([`integrity_checks`])
+//! - creating replicas
+//! - managing segment files ([`segment_files`])
+//!
+//! The threads respond to consensusd directly, and leave [`Reports`] for the main loop.
+//!
+//! The queues are flume channels, on which a waiting thread sleeps immediately. The std and crossbeam channels spin
+//! first, which cost a sixth of a put's CPU time.
 
 use super::full_disk::FullDisk;
 use super::responses::Answers;
@@ -22,39 +31,39 @@ use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-/// A request of consensusd.
+/// A request from consensusd.
 pub(super) struct Request {
     pub(super) number: u64,
     pub(super) body: StorageRequest,
 }
 
-/// A job of the applying thread.
+/// A job for the apply thread.
 pub(super) enum ApplyJob {
     Request(Request),
     /// Removes the state of a replica that the log has dropped.
     Drop(GroupId, ReplicaId),
 }
 
-/// A job of the reading thread.
+/// A job for the read thread.
 pub(super) enum ReadJob {
     Request(Request),
     /// Reads entries that are to be moved to a later segment.
     Cold(Vec<Plan>),
 }
 
-/// The merging and the auditing thread get no jobs.
+/// The job type of the compaction and integrity threads, which receive no jobs.
 pub(super) enum Never {}
 
-/// A job of the flushing thread.
+/// A job for the flush thread.
 pub(super) enum MaintenanceJob {
     BuildSnapshot(Request),
-    /// The log has the record of a snapshot: record that in the tree (SM-9), then answer.
+    /// Records in the tree that an installed snapshot is logged (SM-9), and then responds.
     Installed(Installed),
-    /// Flush everything before the process ends.
+    /// Flushes everything before the process exits.
     Finish,
 }
 
-/// A replica that is to be created, which takes about ten syncs.
+/// A job that creates a replica, which takes about ten syncs.
 pub(super) struct CreateReplica {
     pub(super) group: GroupId,
     pub(super) replica: ReplicaId,
@@ -63,13 +72,13 @@ pub(super) struct CreateReplica {
 
 /// A snapshot that has become a group's state.
 pub(super) struct Installed {
-    /// `None` after a restart.
+    /// The request to respond to, or `None` after a restart.
     pub(super) request: Option<u64>,
     pub(super) group: GroupId,
     pub(super) meta: SnapshotMeta,
 }
 
-/// What threads report to the main loop.
+/// Results that the worker threads report to the main loop.
 #[derive(Default)]
 pub(super) struct Reports {
     pub(super) installed: Vec<Installed>,
@@ -77,31 +86,31 @@ pub(super) struct Reports {
     pub(super) finished: bool,
     pub(super) replica_created: bool,
     pub(super) replica_dropped: bool,
-    /// Requests of the applying thread whose reports are here.
+    /// Number of requests that the apply thread has completed and reported.
     pub(super) applies_done: u64,
-    /// The main loop waits for the next of them.
+    /// Whether to wake the main loop when the apply thread completes its next request.
     pub(super) ring_after_apply: bool,
-    /// Why a thread ended.
+    /// The exit reason of the first thread that failed.
     pub(super) failed: Option<Ended>,
 }
 
-/// The threads' job queues, bounded by how many requests consensusd has open.
+/// The worker threads' job queues. The number of outstanding consensusd requests bounds their length.
 pub(super) struct Threads {
     pub(super) apply: Sender<ApplyJob>,
     pub(super) read: Sender<ReadJob>,
     pub(super) snapshots: Sender<Request>,
     pub(super) maintenance: Sender<MaintenanceJob>,
-    /// The merging and the auditing thread end when these are dropped.
-    #[allow(dead_code, reason = "they are held")]
+    /// The compaction and integrity threads exit when these senders are dropped.
+    #[allow(dead_code, reason = "held only to keep the threads running")]
     pub(super) periodic: Vec<Sender<Never>>,
     pub(super) create: Sender<CreateReplica>,
     pub(super) files: Sender<FileWork>,
 }
 
-/// Opens the disk of the log, once for each thread.
+/// A factory that gives each thread its own handle to the log's disk.
 pub(super) type Disks = Arc<dyn Fn() -> Box<dyn Disk> + Send + Sync>;
 
-/// What threads and main loop share.
+/// State shared by the worker threads and the main loop.
 #[derive(Clone)]
 pub(super) struct Shared {
     pub(super) store: Store,
@@ -132,10 +141,10 @@ impl Shared {
     }
 }
 
-/// Starts the threads. They end when their queues are dropped.
+/// Starts the worker threads, which exit when their queues are dropped.
 ///
 /// # Errors
-/// The system gives no thread.
+/// Returns an error if a thread cannot be spawned.
 pub(super) fn start(shared: &Shared) -> io::Result<Threads> {
     fn spawn<T: Send + 'static>(
         name: &'static str,
@@ -169,7 +178,7 @@ pub(super) fn start(shared: &Shared) -> io::Result<Threads> {
 fn create(shared: &Shared, jobs: &Receiver<CreateReplica>) -> Result<(), Ended> {
     let mut full = FullDisk::default();
     for job in jobs {
-        // Nothing after it is taken meanwhile, and the board shows a stalled disk.
+        // Meanwhile, later messages wait and the status page reports a stalled disk.
         while !create_one(shared, &job, &mut full)? {
             std::thread::sleep(segment_files::FULL_DISK_RETRY);
         }
@@ -177,11 +186,11 @@ fn create(shared: &Shared, jobs: &Receiver<CreateReplica>) -> Result<(), Ended> 
     Ok(())
 }
 
-/// `Ok(false)`: the disk is full.
+/// Creates a replica. Returns `false` if the disk is full.
 pub(super) fn create_one(shared: &Shared, job: &CreateReplica, full: &mut FullDisk) -> Result<bool, Ended> {
     let created = shared.store.create_replica(job.group, job.replica, job.range.clone());
     let has_no_room = created.as_ref().is_err_and(StoreError::is_disk_full);
-    full.report(has_no_room, format_args!("a new replica of {}", job.group));
+    full.report(has_no_room, format_args!("creating a replica of {}", job.group));
     if has_no_room {
         return Ok(false);
     }
@@ -219,7 +228,7 @@ pub(super) fn read_one(shared: &Shared, disk: &dyn Disk, job: ReadJob) -> Result
                     shared.answer(number, status.map(StorageAnswer::ChainStatus));
                     return Ok(());
                 }
-                _ => return Err(Ended::broken("a request that reads nothing")),
+                _ => return Err(Ended::broken("the read thread received an unexpected request")),
             };
             shared.answers.answer(number, body);
         }
@@ -291,7 +300,7 @@ fn snapshot(store: &Store, body: StorageRequest) -> Result<StorageAnswer, StoreE
         | StorageRequest::Read(_)
         | StorageRequest::BuildSnapshot { .. }
         | StorageRequest::FinishInstall { .. } => {
-            return Err(StoreError::Refused("no request about snapshots".into()));
+            return Err(StoreError::Refused("the snapshot thread received an unexpected request".into()));
         }
     })
 }

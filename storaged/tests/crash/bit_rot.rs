@@ -7,7 +7,7 @@ use mareedb_storaged::state::StoreError;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use tempfile::TempDir;
 
-/// What a flipped bit leads to.
+/// The effect of a flipped bit.
 enum Effect {
     Error(String),
     None,
@@ -15,7 +15,8 @@ enum Effect {
 }
 
 impl Node {
-    /// The store must report an error that names the file, or not need the bit: never a panic, nor another state.
+    /// Flips a random bit in an image. The store must either report an error that names the file or be unaffected. It
+    /// must never panic or return a different state.
     pub(crate) fn rot(&mut self, image: &Files, at: usize) {
         let files: Vec<(String, usize)> = image
             .paths()
@@ -26,24 +27,24 @@ impl Node {
         if files.is_empty() {
             return;
         }
-        let number = usize::try_from(self.dice.roll(files.len() as u64)).expect("small");
+        let number = usize::try_from(self.dice.roll(files.len() as u64)).expect("the value fits in usize");
         let (path, len) = &files[number];
-        let bit = usize::try_from(self.dice.roll(*len as u64 * 8)).expect("small");
+        let bit = usize::try_from(self.dice.roll(*len as u64 * 8)).expect("the value fits in usize");
         let dir = crate::scratch();
         image.make(dir.path());
         let whole = dir.path().join(path);
-        let mut bytes = std::fs::read(&whole).expect("a file");
+        let mut bytes = std::fs::read(&whole).expect("failed to read the file");
         bytes[bit / 8] ^= 1 << (bit % 8);
-        std::fs::write(&whole, bytes).expect("a file");
+        std::fs::write(&whole, bytes).expect("failed to write the file");
         let effect = catch_unwind(AssertUnwindSafe(|| self.with_rot(&dir))).unwrap_or_else(|_| {
-            // lsm-tree asserts some of what it reads, in builds with debug assertions only.
-            if cfg!(debug_assertions) { Effect::None } else { Effect::Wrong("a panic".into()) }
+            // lsm-tree has debug assertions on some of the data that it reads.
+            if cfg!(debug_assertions) { Effect::None } else { Effect::Wrong("the store panicked".into()) }
         });
         match effect {
             Effect::Error(text) if text.contains("tree-") || text.contains("manifest") => self.tally.reported += 1,
             Effect::Error(text) => panic!(
                 "{}",
-                self.report(&format!("bit {bit} of {path} after {at} changes: an error without a file: {text}"))
+                self.report(&format!("bit {bit} of {path} after {at} changes: the error does not name a file: {text}"))
             ),
             Effect::None => self.tally.harmless += 1,
             Effect::Wrong(what) => {
@@ -59,7 +60,7 @@ impl Node {
         };
         let count = Leader::count(&store);
         if !self.ends.contains(&count) {
-            return Effect::Wrong(format!("SM-1: {count} is the middle of a batch"));
+            return Effect::Wrong(format!("SM-1: entry count {count} is not at a batch boundary"));
         }
         match self.leader.compare(&store, &mut self.dice) {
             Verdict::Correct => {}
@@ -78,7 +79,7 @@ impl Node {
         match self.leader.compare(&store, &mut self.dice) {
             Verdict::Correct => Effect::None,
             Verdict::Error(text) => Effect::Error(text),
-            Verdict::Wrong(what) => Effect::Wrong(format!("with the log: {what}")),
+            Verdict::Wrong(what) => Effect::Wrong(format!("after replaying the log: {what}")),
         }
     }
 }

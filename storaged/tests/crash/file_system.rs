@@ -1,8 +1,9 @@
-//! A model of a file system that knows what is durable, and makes the images that a crash may leave.
+//! A file system model that tracks durability and generates the images that a crash may leave.
 //!
-//! It promises no more than POSIX: the content of a file is durable when the file was synced, a name when its directory was. Of everything
-//! else any part may be there, in any order: of each file any sectors of the writes since its last sync, with its size anywhere between,
-//! and of each directory any of the names that were made, moved and removed since.
+//! It guarantees no more than POSIX does: a file's content is durable once the file is synced, and a name once its
+//! directory is synced. Any subset of the other changes may survive, regardless of their order. A file may keep any
+//! sectors written since its last sync, and have any intermediate size. A directory may keep any of the creations,
+//! renames and removals since its last sync.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -10,17 +11,17 @@ use std::path::Path;
 
 const SECTOR: usize = 512;
 
-/// Number of a file or directory, never used again.
+/// The id of a file or directory. Ids are never reused.
 pub type Id = u64;
 /// The directory whose changes are recorded.
 pub const ROOT: Id = 0;
 
-/// A change of a directory or file, by its id.
+/// A change to the file or directory with the given id.
 #[derive(Clone, Debug)]
 pub enum Op {
-    /// Makes a directory.
+    /// Creates a directory.
     MakeDir(Id, String, Id),
-    /// Makes an empty file.
+    /// Creates an empty file.
     Create(Id, String, Id),
     /// Writes bytes at an offset.
     Write(Id, u64, Vec<u8>),
@@ -35,7 +36,7 @@ pub enum Op {
 }
 
 impl Op {
-    /// A short form for the list of steps.
+    /// Returns a short description for the step journal.
     pub fn brief(&self) -> String {
         match self {
             Op::Write(id, at, bytes) => format!("write {id} at {at}, {} bytes", bytes.len()),
@@ -50,17 +51,17 @@ enum Node {
     Dir { durable: BTreeMap<String, Id>, pending: Vec<Op> },
 }
 
-/// Pseudo-random numbers from a seed (xorshift64*).
+/// A seeded pseudo-random number generator (xorshift64*).
 #[derive(Clone, Debug)]
 pub struct Dice(u64);
 
 impl Dice {
-    /// The sequence of a seed.
+    /// Creates a generator from a seed.
     pub fn new(seed: u64) -> Dice {
         Dice(seed.wrapping_mul(0x9E37_79B9_7F4A_7C15) | 1)
     }
 
-    /// A number below `bound`.
+    /// Returns a random number below `bound`.
     pub fn roll(&mut self, bound: u64) -> u64 {
         self.0 ^= self.0 >> 12;
         self.0 ^= self.0 << 25;
@@ -87,11 +88,12 @@ fn change_file(content: &mut Vec<u8>, op: &Op) {
     match op {
         Op::Write(_, at, bytes) => write(content, *at, bytes),
         Op::Truncate(_, len) => content.resize(usize::try_from(*len).expect("files are small"), 0),
-        other => panic!("{other:?} is no change of a file"),
+        other => panic!("{other:?} is not a file operation"),
     }
 }
 
-/// Changes the names of a directory. `moved` is the renamed file, whose old name may not have become durable.
+/// Applies an operation to a directory's entries. `moved` is the renamed file, whose old name may not have become
+/// durable.
 fn change_dir(names: &mut BTreeMap<String, Id>, op: &Op, moved: Id) {
     match op {
         Op::MakeDir(_, name, id) | Op::Create(_, name, id) => {
@@ -104,23 +106,23 @@ fn change_dir(names: &mut BTreeMap<String, Id>, op: &Op, moved: Id) {
             names.remove(from);
             names.insert(to.clone(), moved);
         }
-        other => panic!("{other:?} is no change of a directory"),
+        other => panic!("{other:?} is not a directory operation"),
     }
 }
 
 impl Files {
-    /// An empty directory.
+    /// Creates a file system with an empty root directory.
     pub fn new() -> Files {
         let root = Node::Dir { durable: BTreeMap::new(), pending: Vec::new() };
         Files { nodes: BTreeMap::from([(ROOT, root)]) }
     }
 
-    /// The highest id that was used.
+    /// Returns the highest id used so far.
     pub fn last_id(&self) -> Id {
-        *self.nodes.keys().next_back().expect("the root is there")
+        *self.nodes.keys().next_back().expect("the root always exists")
     }
 
-    /// Makes a change.
+    /// Applies a change.
     pub fn take(&mut self, op: &Op) {
         let (of, made) = match op {
             Op::MakeDir(dir, _, id) => {
@@ -135,14 +137,14 @@ impl Files {
             Op::Sync(id) => return self.sync(*id),
         };
         self.nodes.extend(made);
-        match self.nodes.get_mut(&of).expect("it was made before") {
+        match self.nodes.get_mut(&of).expect("the file or directory should exist") {
             Node::File { pending, .. } | Node::Dir { pending, .. } => pending.push(op.clone()),
         }
     }
 
     fn sync(&mut self, id: Id) {
         let (content, names) = (self.content(id), self.names(id));
-        match self.nodes.get_mut(&id).expect("it was made before") {
+        match self.nodes.get_mut(&id).expect("the file or directory should exist") {
             Node::File { durable, pending } => {
                 (*durable, *pending) = (content, Vec::new());
             }
@@ -152,7 +154,7 @@ impl Files {
         }
     }
 
-    /// The content of a file, durable or not.
+    /// Returns a file's content, including unsynced changes.
     pub fn content(&self, id: Id) -> Vec<u8> {
         let Some(Node::File { durable, pending }) = self.nodes.get(&id) else {
             return Vec::new();
@@ -162,7 +164,7 @@ impl Files {
         content
     }
 
-    /// The names in a directory, durable or not.
+    /// Returns a directory's entries, including unsynced changes.
     pub fn names(&self, id: Id) -> BTreeMap<String, Id> {
         let Some(Node::Dir { durable, pending }) = self.nodes.get(&id) else {
             return BTreeMap::new();
@@ -176,7 +178,7 @@ impl Files {
         pending: &[Op],
         mut lands: impl FnMut(usize) -> bool,
     ) -> BTreeMap<String, Id> {
-        // What each name stood for when it was moved does not depend on what lands.
+        // The file that a rename refers to does not depend on which operations survive.
         let mut live = durable.clone();
         let mut names = durable.clone();
         for (at, op) in pending.iter().enumerate() {
@@ -192,12 +194,12 @@ impl Files {
         names
     }
 
-    /// Whether the id is that of a directory.
+    /// Returns whether `id` is a directory.
     pub fn is_dir(&self, id: Id) -> bool {
         matches!(self.nodes.get(&id), Some(Node::Dir { .. }))
     }
 
-    /// An image that a crash may leave: everything that is durable, and any part of what is not.
+    /// Returns a possible crash image, with all durable data and a random subset of the rest.
     pub fn crash(&self, dice: &mut Dice) -> Files {
         let mut image = Files { nodes: BTreeMap::new() };
         for (id, node) in &self.nodes {
@@ -224,7 +226,7 @@ impl Files {
         image
     }
 
-    /// All files that can be reached, with their paths from the root.
+    /// Returns all reachable files, with their paths relative to the root.
     pub fn paths(&self) -> Vec<(String, Id)> {
         let mut out = Vec::new();
         let mut dirs = vec![(String::new(), ROOT)];
@@ -242,7 +244,7 @@ impl Files {
         out
     }
 
-    /// Makes real files in an empty directory.
+    /// Writes the model's files to a real, empty directory.
     pub fn make(&self, dir: &Path) {
         self.make_dir(ROOT, dir);
     }
@@ -251,15 +253,15 @@ impl Files {
         for (name, id) in self.names(id) {
             let path = dir.join(name);
             if self.is_dir(id) {
-                fs::create_dir(&path).expect("a new directory");
+                fs::create_dir(&path).expect("failed to create the directory");
                 self.make_dir(id, &path);
             } else {
-                fs::write(&path, self.content(id)).expect("a new file");
+                fs::write(&path, self.content(id)).expect("failed to create the file");
             }
         }
     }
 
-    /// Compares a real directory with the model: no change was missed.
+    /// Compares a real directory with the model, to check that no change was missed.
     pub fn check(&self, dir: &Path) {
         self.check_dir(ROOT, dir);
     }
@@ -267,8 +269,8 @@ impl Files {
     fn check_dir(&self, id: Id, dir: &Path) {
         let names = self.names(id);
         let real: Vec<String> = fs::read_dir(dir)
-            .expect("a directory")
-            .map(|entry| entry.expect("an entry").file_name().into_string().expect("a plain name"))
+            .expect("failed to list the directory")
+            .map(|entry| entry.expect("failed to read a directory entry").file_name().into_string().expect("the name should be valid UTF-8"))
             .collect();
         assert_eq!(real.len(), names.len(), "{}: {real:?}, recorded {names:?}", dir.display());
         for (name, id) in names {
@@ -277,13 +279,13 @@ impl Files {
                 self.check_dir(id, &path);
             } else {
                 let content = fs::read(&path).unwrap_or_else(|error| panic!("{}: {error}", path.display()));
-                assert!(content == self.content(id), "{} is not what was recorded", path.display());
+                assert!(content == self.content(id), "{} differs from the recorded content", path.display());
             }
         }
     }
 }
 
-/// A file of which any sectors were written.
+/// Returns a file's content with a random subset of its unsynced sectors written.
 fn torn(durable: &[u8], pending: &[Op], dice: &mut Dice) -> Vec<u8> {
     let mode = dice.roll(4);
     let upto = dice.roll(pending.len() as u64 + 1);
@@ -303,7 +305,7 @@ fn torn(durable: &[u8], pending: &[Op], dice: &mut Dice) -> Vec<u8> {
             continue;
         };
         longest = longest.max(usize::try_from(*at).expect("files are small") + bytes.len());
-        // Sectors are those of the file, wherever the write begins.
+        // Sector boundaries are relative to the file, not to the start of the write.
         let mut from = 0;
         while from < bytes.len() {
             let offset = usize::try_from(*at).expect("files are small") + from;
@@ -315,7 +317,7 @@ fn torn(durable: &[u8], pending: &[Op], dice: &mut Dice) -> Vec<u8> {
         }
     }
     if mode == 3 && content.len() < longest && dice.roll(2) == 0 {
-        // The size came before the bytes.
+        // The new size became durable before the data did.
         content.resize(longest, 0);
     }
     content

@@ -19,25 +19,25 @@ const SESSION: RandomId = RandomId(7);
 /// Every user key with its value.
 pub type State = BTreeMap<Bytes, Bytes>;
 
-/// The log, and a store that has it.
+/// The log, and a reference store that has applied it.
 pub struct Leader {
     /// A store that never crashes.
     pub store: Store,
     /// All entries.
     pub log: Vec<LogEntry>,
-    /// The digest after so many entries.
+    /// The expected digest, indexed by the number of applied entries.
     digests: Vec<String>,
-    /// The content after so many entries.
+    /// The expected content, indexed by the number of applied entries.
     states: Vec<State>,
     /// The newest revision after each entry.
     revisions: Vec<Revision>,
     history_ms: u64,
-    /// Whether the log is of the newest level.
+    /// Whether the log raises the format level to the newest one.
     raises: bool,
     _dir: TempDir,
 }
 
-/// Options of a store below a directory.
+/// Returns the options for a store under `dir`.
 pub fn options(dir: &Path, history_ms: u64) -> StoreOptions {
     StoreOptions {
         dir: dir.join("state"),
@@ -54,14 +54,14 @@ pub fn options(dir: &Path, history_ms: u64) -> StoreOptions {
     }
 }
 
-/// Opens a store, and creates the replica of the log, as storaged does.
+/// Opens a store and creates the log's replica, as storaged does.
 pub fn open(options: StoreOptions) -> Result<Store, StoreError> {
     let store = Store::open(options)?;
     store.create_replica(GROUP, ReplicaId(1), KeyRange::whole())?;
     Ok(store)
 }
 
-/// How a store compares with what is expected.
+/// The result of comparing a store with the expected state.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Verdict {
     /// The store is as expected.
@@ -77,16 +77,16 @@ fn a_txn(dice: &mut Dice, state: &mut State) -> Txn {
     let mut keys: Vec<u64> = (0..12).collect();
     for _ in 0..1 + dice.roll(4) {
         let at = dice.roll(keys.len() as u64);
-        let number = keys.remove(usize::try_from(at).expect("a small number"));
+        let number = keys.remove(usize::try_from(at).expect("the index fits in usize"));
         let key = Bytes::from(format!("key-{number}"));
         if dice.roll(4) == 0 {
             state.remove(&key);
             success.push(Op::Delete { key });
         } else {
-            // A part of them is large enough for files of their own.
+            // Some values are large enough to be stored in value files.
             let len = dice.roll(1200) + if dice.roll(4) == 0 { 4096 } else { 0 };
-            let len = usize::try_from(len).expect("a small number");
-            let value = Bytes::from(vec![u8::try_from(dice.roll(256)).expect("a byte"); len]);
+            let len = usize::try_from(len).expect("the length fits in usize");
+            let value = Bytes::from(vec![u8::try_from(dice.roll(256)).expect("the value fits in a byte"); len]);
             state.insert(key.clone(), value.clone());
             success.push(Op::Put { key, value });
         }
@@ -95,11 +95,11 @@ fn a_txn(dice: &mut Dice, state: &mut State) -> Txn {
 }
 
 impl Leader {
-    /// A log of so many random entries.
+    /// Generates a log of `entries` random entries.
     pub fn new(dice: &mut Dice, entries: u64) -> Leader {
         let dir = crate::scratch();
         let history_ms = if dice.roll(2) == 0 { 1 << 40 } else { 150 };
-        let store = open(options(dir.path(), history_ms)).expect("a new store");
+        let store = open(options(dir.path(), history_ms)).expect("failed to open the store");
         let mut leader = Leader {
             store,
             log: Vec::new(),
@@ -117,7 +117,7 @@ impl Leader {
     }
 
     fn add(&mut self, index: u64, dice: &mut Dice) {
-        let mut state = self.states.last().expect("the first one is there").clone();
+        let mut state = self.states.last().expect("the initial state always exists").clone();
         let position = LogPosition { term: 1, index };
         let stamp = Stamp { revision: Revision::from_unix_ms(1 + index * 10), elapsed_ms: 10 };
         let command = match dice.roll(12) {
@@ -140,22 +140,22 @@ impl Leader {
         };
         self.log.push(LogEntry { position, body });
         let last = self.log.len() - 1;
-        self.store.apply(GROUP, &self.log[last..], u64::MAX).expect("an entry");
-        self.digests.push(self.store.digest(GROUP).expect("a replica").1);
-        let (_, now) = self.read(&self.store, None).expect("the leader can be read");
+        self.store.apply(GROUP, &self.log[last..], u64::MAX).expect("failed to apply the entry");
+        self.digests.push(self.store.digest(GROUP).expect("the replica should exist").1);
+        let (_, now) = self.read(&self.store, None).expect("failed to read the leader's store");
         self.revisions.push(now);
         self.states.push(state);
     }
 
-    /// Options of another store that applies this log.
+    /// Returns the options for another store that applies this log.
     pub fn options(&self, dir: &Path) -> StoreOptions {
         options(dir, self.history_ms)
     }
 
-    /// How many entries a store has applied.
+    /// Returns the number of entries that a store has applied.
     pub fn count(store: &Store) -> usize {
         let applied = store.applied(GROUP).and_then(|meta| meta.last_applied);
-        applied.map_or(0, |at| usize::try_from(at.index).expect("a small number") + 1)
+        applied.map_or(0, |at| usize::try_from(at.index).expect("the index fits in usize") + 1)
     }
 
     fn read(&self, store: &Store, revision: Option<Revision>) -> Result<(State, Revision), String> {
@@ -177,10 +177,10 @@ impl Leader {
     pub fn compare(&self, store: &Store, dice: &mut Dice) -> Verdict {
         let count = Leader::count(store);
         if store.persisted(GROUP) != store.applied(GROUP) && count == 0 {
-            return Verdict::Wrong("something is persisted, and nothing applied".into());
+            return Verdict::Wrong("the store has persisted entries but has applied none".into());
         }
         if count > 0 && store.digest(GROUP).map(|digest| digest.1).as_ref() != Some(&self.digests[count]) {
-            return Verdict::Wrong(format!("DET-1: the digest after {count} entries"));
+            return Verdict::Wrong(format!("DET-1: wrong digest after {count} entries"));
         }
         match self.read(store, None) {
             Err(error) => return Verdict::Error(error),
@@ -192,7 +192,7 @@ impl Leader {
         if count == 0 || self.history_ms < 1 << 40 {
             return Verdict::Correct;
         }
-        let past = usize::try_from(dice.roll(count as u64)).expect("a small number");
+        let past = usize::try_from(dice.roll(count as u64)).expect("the index fits in usize");
         match self.read(store, Some(self.revisions[past])) {
             Err(error) => Verdict::Error(error),
             Ok((state, _)) if state != self.states[past + 1] => {

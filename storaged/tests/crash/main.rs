@@ -1,7 +1,8 @@
-//! Crash tests of the state machine and of the segment files, over a model of the file system that knows what is durable.
+//! Crash tests for the state machine and the segment files, on a file system model that tracks durability.
 //!
-//! The log's own crash tests are in `storaged/src/log/tests`. All together, with as many seeds as wanted:
-//! `CRASH_SEEDS=5000 cargo test --release -p mareedb-storaged crash`. `CRASH_SEED=n` runs a single one. See docs/crash-suite.md.
+//! The log's own crash tests are in `storaged/src/log/tests`. Run all of them, with any number of seeds, as
+//! `CRASH_SEEDS=5000 cargo test --release -p mareedb-storaged crash`. `CRASH_SEED=n` runs a single seed. See
+//! docs/crash-suite.md.
 
 mod bit_rot;
 mod file_system;
@@ -14,18 +15,18 @@ mod syscalls;
 
 use std::ops::RangeInclusive;
 
-/// A temporary directory, in memory if the system has one there.
+/// Creates a temporary directory, in memory if possible.
 fn scratch() -> tempfile::TempDir {
     let memory = std::path::Path::new("/dev/shm");
     let place = if memory.is_dir() { memory.to_owned() } else { std::env::temp_dir() };
-    tempfile::TempDir::new_in(place).expect("a directory")
+    tempfile::TempDir::new_in(place).expect("failed to create a temporary directory")
 }
 
-/// The seeds of a test: so many, unless the environment has other ones.
+/// Returns the seeds to run: `1..=default`, unless `CRASH_SEED` or `CRASH_SEEDS` is set.
 fn seeds(default: u64) -> RangeInclusive<u64> {
     let number = |name: &str| {
         let text = std::env::var(name).ok()?;
-        Some(text.parse::<u64>().unwrap_or_else(|_| panic!("{name} is a number")))
+        Some(text.parse::<u64>().unwrap_or_else(|_| panic!("{name} must be a number")))
     };
     match number("CRASH_SEED") {
         Some(seed) => seed..=seed,

@@ -1,4 +1,4 @@
-//! A state machine whose node crashes again and again, and checks of the images that this leaves.
+//! Repeatedly crashes a node's state machine, and checks the resulting disk images.
 
 use crate::file_system::{Dice, Files, Op};
 use crate::leader::{GROUP, Leader, Verdict, open};
@@ -10,25 +10,25 @@ use mareedb_storaged::state::{Store, StoreError};
 use std::collections::BTreeSet;
 use std::path::Path;
 
-/// How many images of each run are checked, beside the one for the next run.
+/// Number of images checked per run, in addition to the one that the next run starts from.
 const IMAGES: u64 = 3;
 
 /// Bounds for the number of entries that an image may have applied.
 #[derive(Clone, Debug)]
 struct Bounds {
     at: usize,
-    /// So many entries were reported as durable: the log may be purged up to there (STO-PURGE).
+    /// Number of entries reported as durable, up to which the log may be purged (STO-PURGE).
     least: usize,
-    /// So many were being applied.
+    /// Number of entries that the store had started to apply.
     most: usize,
 }
 
-/// Counts what happened.
+/// Event counts, used to check the test's coverage.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Tally {
     /// Images that were opened.
     pub images: u64,
-    /// Those with something that was not durable.
+    /// Images that lost unsynced data.
     pub lost: u64,
     /// Calls that failed.
     pub failed: u64,
@@ -36,7 +36,7 @@ pub struct Tally {
     pub installed: u64,
     /// Flipped bits for which the store reported an error.
     pub reported: u64,
-    /// Flipped bits that were not needed.
+    /// Flipped bits that had no effect.
     pub harmless: u64,
 }
 
@@ -46,7 +46,7 @@ pub struct Node {
     pub(crate) leader: Leader,
     history: History,
     bounds: Vec<Bounds>,
-    /// Entry counts at which batches ended: no store may be between (SM-1).
+    /// Entry counts at batch boundaries. A recovered store must be at one of them (SM-1).
     pub(crate) ends: BTreeSet<usize>,
     journal: Vec<String>,
     pub(crate) tally: Tally,
@@ -54,11 +54,11 @@ pub struct Node {
 }
 
 fn changes_so_far() -> usize {
-    syscalls::with(|recorder| recorder.history.ops.len()).expect("a thread that is recorded")
+    syscalls::with(|recorder| recorder.history.ops.len()).expect("this thread should have a recorder")
 }
 
 impl Node {
-    /// A node without any file.
+    /// Creates a node with no files.
     pub fn new(seed: u64, skips: Option<Skips>) -> Node {
         let mut dice = Dice::new(seed);
         let entries = 20 + dice.roll(30);
@@ -94,7 +94,8 @@ impl Node {
         self.bounds.push(Bounds { at, least, most });
     }
 
-    /// A run from what the last one left, checks of some images, a kill or crash.
+    /// Runs the store on the files of the previous run, checks several crash images, and then simulates a kill or
+    /// crash.
     pub fn run_and_crash(&mut self) {
         let dir = crate::scratch();
         let mut recorder = Recorder::new(dir.path(), self.history.clone());
@@ -135,16 +136,16 @@ impl Node {
         }
     }
 
-    /// Draws a moment of the last run: any, or the one before a sync, when a crash loses most.
+    /// Picks a random point in the last run, often just before a sync, when a crash loses the most.
     fn moment(&mut self, from: usize, calls: usize) -> usize {
-        let at = from + usize::try_from(self.dice.roll(calls as u64 + 1)).expect("small");
+        let at = from + usize::try_from(self.dice.roll(calls as u64 + 1)).expect("the value fits in usize");
         let syncs = self.dice.roll(4);
         let later = self.history.ops[at..].iter().enumerate();
         let mut later = later.filter(|(_, op)| matches!(op, Op::Sync(_)));
         match syncs.checked_sub(1) {
             None => at,
             Some(skip) => {
-                let next = later.nth(usize::try_from(skip).expect("small"));
+                let next = later.nth(usize::try_from(skip).expect("the value fits in usize"));
                 at + next.map_or(0, |(ahead, _)| ahead)
             }
         }
@@ -159,7 +160,7 @@ impl Node {
         image
     }
 
-    /// Uses a store as storaged does, until its process ends.
+    /// Uses a store as storaged does, until the simulated process exits.
     fn work(&mut self, dir: &Path) {
         let store = match open(self.leader.options(dir)) {
             Ok(store) => store,
@@ -167,10 +168,10 @@ impl Node {
                 self.note(format!("open: {error}"));
                 return;
             }
-            Err(error) => panic!("{}", self.report(&format!("SM-2: a crash alone is no damage: {error}"))),
+            Err(error) => panic!("{}", self.report(&format!("SM-2: a crash was reported as corruption: {error}"))),
         };
         let count = self.check(&store, self.history.ops.len());
-        self.note(format!("open at {count}"));
+        self.note(format!("opened with {count} entries applied"));
         self.add_bounds(count, count);
         for _ in 0..self.dice.roll(16) {
             if let Err(error) = self.step(&store) {
@@ -178,7 +179,8 @@ impl Node {
                 if !error.is_disk_full() && self.dice.roll(2) == 0 {
                     return;
                 }
-                // Nothing is lost: the log has it, and it is tried again. Other errors end the process by themselves.
+                // No data is lost, because it is in the log and the operation is retried. Other errors make the process
+                // exit anyway.
                 match self.leader.compare(&store, &mut self.dice) {
                     Verdict::Correct => {}
                     other => panic!("{}", self.report(&format!("on a full disk: {other:?}"))),
@@ -194,7 +196,7 @@ impl Node {
                 let meta = store.flush(GROUP)?;
                 let at = meta.last_applied.map_or(0, |at| at.index + 1);
                 self.note(format!("flushed {at}"));
-                let at = usize::try_from(at).expect("small");
+                let at = usize::try_from(at).expect("the value fits in usize");
                 self.add_bounds(at, at);
                 Ok(())
             }
@@ -209,7 +211,7 @@ impl Node {
     fn apply(&mut self, store: &Store) -> Result<(), StoreError> {
         let from = Leader::count(store);
         let room = self.leader.log.len() - from;
-        let upto = from + usize::try_from(self.dice.roll(6)).expect("small").min(room);
+        let upto = from + usize::try_from(self.dice.roll(6)).expect("the value fits in usize").min(room);
         self.ends.insert(upto);
         self.add_bounds(0, upto);
         self.note(format!("apply {from} to {upto}"));
@@ -217,19 +219,19 @@ impl Node {
         Ok(())
     }
 
-    /// Replaces the state by a snapshot of the leader.
+    /// Replaces the state with a snapshot from the leader.
     fn install(&mut self, store: &Store) -> Result<(), StoreError> {
         let end = self.leader.log.len();
         let (snapshot, meta) = self.leader.store.open_snapshot(GROUP)?;
         let install = RandomId(u128::from(self.dice.roll(u64::MAX)));
-        self.note("a snapshot begins".into());
+        self.note("start receiving a snapshot".into());
         store.begin_install(GROUP, install)?;
         let mut cursor = Bytes::new();
         for number in 0.. {
             let chunk = self.leader.store.read_snapshot(snapshot, &cursor, 4000)?;
             store.install_chunk(install, number, &chunk)?;
             if self.dice.roll(40) == 0 {
-                // The sender has crashed: the next snapshot replaces this one, or the next start removes it.
+                // Simulate a crash of the sender. The next snapshot replaces this one, or the next startup removes it.
                 return Ok(());
             }
             if self.dice.roll(8) == 0 {
@@ -243,7 +245,7 @@ impl Node {
         self.leader.store.close_snapshot(snapshot);
         self.ends.insert(end);
         self.add_bounds(0, end);
-        self.note("a snapshot is installed".into());
+        self.note("install the snapshot".into());
         let durable = store.finish_install(GROUP, install, &meta)?;
         assert!(durable.last_applied >= meta.last_applied);
         self.add_bounds(end, end);
@@ -251,18 +253,19 @@ impl Node {
         Ok(())
     }
 
-    /// The state is one that there was, with everything that was reported as durable.
+    /// Checks that the store is in a state that once existed and that includes everything reported as durable. Returns
+    /// the number of applied entries.
     fn check(&mut self, store: &Store, at: usize) -> usize {
         let count = Leader::count(store);
         let (least, most) = (self.least(at), self.most(at));
         if count < least || count > most {
             panic!(
                 "{}",
-                self.report(&format!("DUR-2: {count} entries are applied, {least} were durable, {most} begun"))
+                self.report(&format!("DUR-2: {count} entries are applied, but {least} were durable and {most} were started"))
             );
         }
         if !self.ends.contains(&count) {
-            panic!("{}", self.report(&format!("SM-1: {count} is the middle of a batch")));
+            panic!("{}", self.report(&format!("SM-1: entry count {count} is not at a batch boundary")));
         }
         match self.leader.compare(store, &mut self.dice) {
             Verdict::Correct => count,
@@ -270,7 +273,7 @@ impl Node {
         }
     }
 
-    /// Checks a store over an image, and that it gets to the last state with the rest of the log.
+    /// Checks the store in a crash image, and that replaying the rest of the log produces the final state.
     fn check_image(&mut self, image: &Files, at: usize) {
         let dir = crate::scratch();
         image.make(dir.path());
@@ -280,23 +283,23 @@ impl Node {
         };
         self.note(format!("image after {at} changes"));
         let count = self.check(&store, at);
-        store.apply(GROUP, &self.leader.log[count..], u64::MAX).expect("the log is there");
-        store.flush(GROUP).and_then(|_| store.maintain()).expect("a disk without faults");
+        store.apply(GROUP, &self.leader.log[count..], u64::MAX).expect("failed to replay the log");
+        store.flush(GROUP).and_then(|_| store.maintain()).expect("failed to flush and compact");
         match self.leader.compare(&store, &mut self.dice) {
             Verdict::Correct => {}
-            other => panic!("{}", self.report(&format!("image after {at} changes, with the log: {other:?}"))),
+            other => panic!("{}", self.report(&format!("image after {at} changes, after replaying the log: {other:?}"))),
         }
         assert_eq!(Leader::count(&store), self.leader.log.len());
         self.journal.pop();
     }
 
-    /// The text of a failure, with all steps.
+    /// Formats a failure message that includes all steps.
     pub(crate) fn report(&self, what: &str) -> String {
         let ops = self.history.ops.iter().map(crate::file_system::Op::brief);
         let from = self.history.ops.len().saturating_sub(60);
         let ops: Vec<String> = ops.skip(from).collect();
         format!(
-            "{what}\nsteps:\n  {}\nfacts: {:?}\nthe last changes, from {from} on:\n  {}",
+            "{what}\nsteps:\n  {}\nbounds: {:?}\nlast changes, starting at {from}:\n  {}",
             self.journal.join("\n  "),
             self.bounds,
             ops.join("\n  ")

@@ -1,4 +1,4 @@
-//! Records the changes that a thread makes to the files of one directory, and lets calls fail.
+//! Records a thread's changes to the files in one directory, and injects failures into its calls.
 
 use crate::file_system::{Files, Id, Op, ROOT};
 use libc::{AT_FDCWD, O_CREAT, O_DSYNC, O_SYNC, O_TRUNC, c_int};
@@ -17,7 +17,7 @@ pub enum Call {
     MakeDir(PathBuf),
 }
 
-/// Durable files, and the changes since.
+/// A durable base image and the changes made since.
 #[derive(Clone, Debug)]
 pub struct History {
     base: Files,
@@ -26,47 +26,47 @@ pub struct History {
 }
 
 impl History {
-    /// An empty directory.
+    /// Creates a history that starts from an empty directory.
     pub fn new() -> History {
         History::over(Files::new())
     }
 
-    /// An image that a crash has left.
+    /// Creates a history that starts from a crash image.
     pub fn over(base: Files) -> History {
         History { base, ops: Vec::new() }
     }
 
-    /// The files after so many changes.
+    /// Returns the files after the first `ops` changes.
     pub fn at(&self, ops: usize) -> Files {
         let mut files = self.base.clone();
         self.ops[..ops].iter().for_each(|op| files.take(op));
         files
     }
 
-    /// The files after all changes.
+    /// Returns the files after all changes.
     pub fn now(&self) -> Files {
         self.at(self.ops.len())
     }
 }
 
-/// Calls that will fail.
+/// A scheduled series of failing calls.
 #[derive(Clone, Copy, Debug)]
 pub struct Trouble {
-    /// How many changing calls succeed before.
+    /// Number of mutating calls that succeed first.
     pub after: u64,
-    /// How many fail then, one after the other.
+    /// Number of consecutive calls that then fail.
     pub calls: u64,
-    /// Their error.
+    /// The error code of the failing calls.
     pub errno: c_int,
 }
 
-/// Whether the sync of a path is skipped, although it returns success: a fault that tests plant.
+/// A planted fault: selects the paths whose syncs report success but have no effect.
 pub type Skips = fn(&str) -> bool;
 
 struct Opened {
     id: Id,
     durable: bool,
-    /// Device and inode, to notice a descriptor that was closed by another way.
+    /// Device and inode, used to detect a descriptor that was closed without being intercepted.
     inode: (u64, u64),
 }
 
@@ -78,15 +78,15 @@ pub struct Recorder {
     live: Files,
     next: Id,
     fds: BTreeMap<c_int, Opened>,
-    /// Files that tempfile will rename by another way, with device and inode.
+    /// Device and inode of the files that tempfile will rename without being intercepted.
     temporary: BTreeMap<(Id, String), (u64, u64)>,
-    /// The next calls that fail.
+    /// The scheduled failures, if any.
     pub trouble: Option<Trouble>,
-    /// How many calls have failed.
+    /// Number of calls that have failed.
     pub failed: u64,
-    /// A full disk has taken a part of a write.
+    /// Whether the last write was partial because the disk is full.
     half: bool,
-    /// Which syncs are skipped.
+    /// Selects the syncs to skip.
     pub skips: Option<Skips>,
 }
 
@@ -101,7 +101,7 @@ fn inode_of_fd(fd: c_int) -> Option<(u64, u64)> {
 }
 
 impl Recorder {
-    /// Makes the files of a history in a directory, and records changes from there on.
+    /// Writes a history's files to `root`, and creates a recorder for further changes.
     pub fn new(root: &Path, history: History) -> Recorder {
         let live = history.now();
         live.make(root);
@@ -120,7 +120,7 @@ impl Recorder {
         }
     }
 
-    /// Ends, and checks that no change was missed.
+    /// Finishes recording, and checks that no change was missed.
     pub fn done(mut self) -> History {
         self.find_renames();
         self.live.check(&self.root);
@@ -132,7 +132,8 @@ impl Recorder {
         self.history.ops.push(op);
     }
 
-    /// The directory and the name of a path; the root has no name. `None`: it lies outside.
+    /// Resolves a path to its parent directory and name. The root has no name. Returns `None` for a path outside the
+    /// root.
     fn place(&self, at: c_int, path: &Path) -> Option<(Id, Option<String>)> {
         let mut dir = ROOT;
         let below = if path.is_absolute() || at == AT_FDCWD {
@@ -192,7 +193,7 @@ impl Recorder {
                 continue;
             };
             let to = std::fs::read_dir(path)
-                .expect("a directory")
+                .expect("failed to list the directory")
                 .flatten()
                 .find(|entry| inode_of(&entry.path()) == Some(inode))
                 .map(|entry| entry.file_name().to_string_lossy().into_owned());
@@ -202,7 +203,7 @@ impl Recorder {
         }
     }
 
-    /// Counts a changing call, and fails if it is to fail.
+    /// Counts a mutating call, and returns an error if the call is scheduled to fail.
     fn trouble(&mut self) -> Result<(), c_int> {
         let Some(trouble) = &mut self.trouble else {
             return Ok(());
@@ -272,7 +273,7 @@ impl Recorder {
         self.fds.contains_key(&fd)
     }
 
-    /// How many bytes are written: a full disk takes a part.
+    /// Returns the number of bytes to write, which is less than `len` when the disk fills up.
     pub(crate) fn writes(&mut self, fd: c_int, len: usize) -> Result<usize, c_int> {
         if !self.knows(fd) {
             return Ok(len);
@@ -280,7 +281,7 @@ impl Recorder {
         self.find_renames();
         match self.trouble() {
             Err(libc::ENOSPC) if len > 1 && !self.half => {
-                // A part is written, and the call for the rest fails.
+                // Write half of the data, and fail the call for the rest.
                 self.half = true;
                 let calls = self.trouble.map_or(0, |left| left.calls) + 1;
                 self.trouble = Some(Trouble { after: 0, calls, errno: libc::ENOSPC });
@@ -348,7 +349,7 @@ impl Recorder {
                 else {
                     return;
                 };
-                assert_eq!(dir, into, "a rename from one directory to another");
+                assert_eq!(dir, into, "renames across directories are not supported");
                 self.take(Op::Rename(dir, from, to));
             }
             Call::Remove(at, path) => {

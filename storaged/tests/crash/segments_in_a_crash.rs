@@ -1,4 +1,4 @@
-//! Each call of [`StdDisk`] is durable when it returns, and a crash before leaves its whole effect or none.
+//! Tests that each [`StdDisk`] call is durable when it returns, and is atomic if a crash interrupts it.
 
 use crate::file_system::{Dice, Files, Op};
 use crate::recorder::{History, Recorder, Trouble};
@@ -19,7 +19,8 @@ fn log_dir(root: &Path) -> std::path::PathBuf {
     root.join("log").join("shard-0")
 }
 
-/// Records a call over the files of `before`. Returns images of crashes, some after each change, and whether the call had ended.
+/// Records a call on the files of `before`. Returns several crash images for each change, each with a flag for whether
+/// the call had completed.
 fn images(before: &History, run: impl FnOnce(&mut StdDisk)) -> (History, Vec<(bool, Files)>) {
     let dir = crate::scratch();
     let recorder = Recorder::new(dir.path(), before.clone());
@@ -46,7 +47,7 @@ fn opened(image: &Files) -> (TempDir, StdDisk) {
     (dir, disk)
 }
 
-/// A directory with a key and two segments, all durable.
+/// Returns a directory with a key and two segments, all durable.
 fn begun() -> History {
     let dir = crate::scratch();
     let recorder = Recorder::new(dir.path(), History::new());
@@ -149,7 +150,7 @@ impl Voter {
         Ok(Voter { log, position })
     }
 
-    /// Writes a vote, durably. Begins a segment if there is no room.
+    /// Durably writes a vote, starting a new segment if the open one is full.
     fn vote(&mut self, disk: &mut StdDisk) -> std::io::Result<()> {
         let group = FIRST_DATA_GROUP;
         let change = if self.position == 0 {
@@ -169,7 +170,7 @@ impl Voter {
                 prepared?;
                 self.log.prepared();
             }
-            let write = self.log.begin_segment().expect("its file is there");
+            let write = self.log.begin_segment().expect("the next segment file should be ready");
             disk.write(write.location.segment, write.location.offset, &write.bytes)?;
             self.log.written(write.lsn);
         }
@@ -214,8 +215,8 @@ fn a_log_in_real_files_keeps_what_was_acknowledged() {
     }
 }
 
-/// What a restarted process reads counts as durable, also if the next segment's file is there already, so that the open segment is not the
-/// newest one.
+/// Everything that a restarted process reads must be durable, even if the next segment's file already exists and the
+/// open segment is not the newest one.
 #[test]
 fn a_write_that_a_kill_interrupted_is_durable_once_it_is_read() {
     let dir = crate::scratch();
@@ -226,7 +227,7 @@ fn a_write_that_a_kill_interrupted_is_durable_once_it_is_read() {
         for _ in 0..5 {
             voter.vote(&mut disk).unwrap();
         }
-        let ahead = voter.log.prepare().expect("none is there");
+        let ahead = voter.log.prepare().expect("the next segment should not be prepared yet");
         ahead.run(&mut disk).unwrap();
         voter.log.prepared();
         voter.vote(&mut disk).unwrap();
@@ -251,7 +252,7 @@ fn a_write_that_a_kill_interrupted_is_durable_once_it_is_read() {
     }
 }
 
-/// docs/formats/log.md: a disk without room for a segment, and without a spare one.
+/// Tests a disk that has neither space for a new segment nor a spare one (docs/formats/log.md).
 #[test]
 fn a_full_disk_refuses_what_would_need_a_segment_and_loses_nothing() {
     let dir = crate::scratch();
@@ -275,14 +276,14 @@ fn a_full_disk_refuses_what_would_need_a_segment_and_loses_nothing() {
             assert_eq!((voter.position, numbers(&disk)), (position, segments.clone()));
             let files = std::fs::read_dir(log_dir(root)).unwrap().flatten();
             let half = files.filter(|file| file.file_name().to_string_lossy().starts_with("new-"));
-            assert_eq!(half.count(), 0, "a half file holds the room that is missing");
+            assert_eq!(half.count(), 0, "an incomplete file is occupying disk space");
         }
-        // A restart does not help, and does no harm. With room the log goes on.
+        // A restart fails, but does no harm. The log resumes when space is available.
         drop(voter);
         syscalls::with(|recorder| {
             recorder.trouble = Some(Trouble {
                 after: 0,
-                // The start tries three times: with a new file, with an old one if there is one, and with a small one.
+                // Startup makes three attempts: a new file, a recycled file if there is one, and a small file.
                 calls: 3,
                 errno: libc::ENOSPC,
             });

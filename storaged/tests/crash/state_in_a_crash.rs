@@ -1,4 +1,4 @@
-//! DUR-2, SM-1, SM-2, SM-7: whatever a crash leaves of the state machine's files, the log restores the state.
+//! DUR-2, SM-1, SM-2, SM-7: replaying the log restores the state from any crash image of the state machine's files.
 
 use crate::node::{Node, Tally};
 use crate::recorder::Skips;
@@ -7,7 +7,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 
 const SEEDS: u64 = 200;
 
-/// Four runs of a seed.
+/// Runs and crashes a node four times with one seed.
 fn run(seed: u64, skips: Option<Skips>) -> Tally {
     let mut node = Node::new(seed, skips);
     for _ in 0..4 {
@@ -16,7 +16,7 @@ fn run(seed: u64, skips: Option<Skips>) -> Tally {
     node.tally
 }
 
-/// The message of a panic.
+/// Extracts the message from a panic payload.
 fn message(payload: &(dyn std::any::Any + Send)) -> String {
     let text = payload.downcast_ref::<String>().cloned();
     text.or_else(|| payload.downcast_ref::<&str>().map(|text| (*text).to_owned())).unwrap_or_default()
@@ -37,14 +37,14 @@ fn the_log_brings_every_state_back() {
                 all.harmless += tally.harmless;
             }
             Err(payload) => panic!(
-                "seed {seed}: {}\nagain: CRASH_SEED={seed} ./test the_log_brings_every_state_back",
+                "seed {seed}: {}\nto reproduce: CRASH_SEED={seed} ./test log_replay_restores_every_state",
                 message(&*payload)
             ),
         }
     }
     eprintln!("{all:?}");
     if seeds(SEEDS).count() as u64 >= SEEDS {
-        assert!(all.lost > all.images / 3, "the crashes hit little: {all:?}");
+        assert!(all.lost > all.images / 3, "too few crashes lost unsynced data: {all:?}");
         assert!(all.installed > 20 && all.failed > 20 && all.reported > 20, "{all:?}");
     }
 }
@@ -54,11 +54,11 @@ fn must_find(what: &str, skips: Skips) {
         let ran = catch_unwind(AssertUnwindSafe(|| run(seed, Some(skips))));
         if let Err(payload) = ran {
             let message = message(&*payload);
-            eprintln!("no sync of {what}: found by seed {seed}: {}", message.lines().next().unwrap_or(""));
+            eprintln!("skipped sync of {what} was detected by seed {seed}: {}", message.lines().next().unwrap_or(""));
             return;
         }
     }
-    panic!("no sync of {what}: not found");
+    panic!("skipped sync of {what} was not detected");
 }
 
 #[test]
@@ -68,17 +68,17 @@ fn a_table_that_is_not_synced_is_found() {
 
 #[test]
 fn a_file_of_values_that_is_not_synced_is_found() {
-    must_find("files of values", |path| path.contains("/values/"));
+    must_find("value files", |path| path.contains("/values/"));
 }
 
 #[test]
 fn a_directory_of_values_that_is_not_synced_is_found() {
-    must_find("the directory of values", |path| path.ends_with("/values"));
+    must_find("the values directory", |path| path.ends_with("/values"));
 }
 
 #[test]
 fn a_directory_of_tables_that_is_not_synced_is_found() {
-    must_find("the directory of tables", |path| path.ends_with("/tables"));
+    must_find("the tables directory", |path| path.ends_with("/tables"));
 }
 
 #[test]
@@ -93,7 +93,7 @@ fn a_current_that_is_not_synced_is_found() {
 
 #[test]
 fn a_tree_directory_that_is_not_synced_is_found() {
-    must_find("trees' directories", |path| path.rsplit('/').next().is_some_and(|name| name.starts_with("tree-")));
+    must_find("tree directories", |path| path.rsplit('/').next().is_some_and(|name| name.starts_with("tree-")));
 }
 
 #[test]

@@ -1,10 +1,11 @@
-//! Intercepts the C library's functions that change files, and reports the calls to a [`Recorder`].
+//! Intercepts the C library functions that modify files, and reports the calls to a [`Recorder`].
 //!
-//! The test's executable defines them itself, so that the linker takes these and not those of the C library. Each makes the system call,
-//! and reports it to the thread's recorder, if there is one: so the calls of lsm-tree are recorded, too. Changes by other ways (tempfile
-//! renames by a system call of its own) the recorder finds in the directory, and its last check fails if it has missed one.
+//! The test executable defines these functions, so the linker prefers them to the C library's. Each makes the system
+//! call and reports it to the thread's recorder, if any, which also captures the calls of lsm-tree. Some changes bypass
+//! these functions; tempfile, for example, renames with a raw system call. The recorder finds those by inspecting the
+//! directory, and its final check fails if it missed one.
 //!
-//! No sync reaches the real disk: the recorder knows what is durable, and nothing has to outlive the test.
+//! No sync reaches the real disk, because the recorder tracks durability and no data has to outlive the test.
 
 use crate::recorder::{Call, Recorder};
 use libc::{AT_FDCWD, AT_REMOVEDIR, c_char, c_int, c_long, c_uint, c_void, off64_t, size_t, ssize_t};
@@ -21,16 +22,17 @@ pub fn record<R>(recorder: Recorder, run: impl FnOnce() -> R) -> (Recorder, R) {
     RECORDER.with(|active| *active.borrow_mut() = Some(recorder));
     let done = run();
     let recorder = RECORDER.with(|active| active.borrow_mut().take());
-    (recorder.expect("it was put there"), done)
+    (recorder.expect("the recorder was installed above"), done)
 }
 
-/// Uses the recorder of this thread. `None` outside of [`record`], and for calls that the recorder itself makes.
+/// Calls `action` with this thread's recorder. Returns `None` outside [`record`], and for calls that the recorder
+/// itself makes.
 pub fn with<R>(act: impl FnOnce(&mut Recorder) -> R) -> Option<R> {
     RECORDER.try_with(|active| Some(act(active.try_borrow_mut().ok()?.as_mut()?))).ok()?
 }
 
 fn fails(errno: c_int) -> c_int {
-    // SAFETY: the address of this thread's error number.
+    // SAFETY: `__errno_location` returns a valid pointer to this thread's `errno`.
     unsafe { *libc::__errno_location() = errno };
     -1
 }
@@ -40,32 +42,33 @@ fn narrow(result: c_long) -> c_int {
 }
 
 /// # Safety
-/// As [`CStr::from_ptr`].
+/// The requirements of [`CStr::from_ptr`] apply.
 unsafe fn path_of(path: *const c_char) -> PathBuf {
     use std::os::unix::ffi::OsStrExt;
-    // SAFETY: the caller's promise.
+    // SAFETY: the caller guarantees that `path` is a valid C string.
     let bytes = unsafe { CStr::from_ptr(path) }.to_bytes();
     Path::new(std::ffi::OsStr::from_bytes(bytes)).to_owned()
 }
 
 /// # Safety
-/// As open(2). A caller that gives no mode gives no `O_CREAT` either, and what is in the register then is not looked at.
+/// The requirements of open(2) apply. A caller that omits `mode` does not pass `O_CREAT`, so the register's content is
+/// then ignored.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn open64(path: *const c_char, flags: c_int, mode: c_uint) -> c_int {
-    // SAFETY: the caller's promise.
+    // SAFETY: the caller guarantees that `path` is a valid C string.
     unsafe { openat64(AT_FDCWD, path, flags, mode) }
 }
 
 /// # Safety
-/// As openat(2); see [`open64`].
+/// The requirements of openat(2) apply. See also [`open64`].
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn openat64(dir: c_int, path: *const c_char, flags: c_int, mode: c_uint) -> c_int {
-    // SAFETY: the caller's promise.
+    // SAFETY: the caller guarantees that `path` is a valid C string.
     let name = unsafe { path_of(path) };
     if let Some(Err(errno)) = with(|recorder| recorder.opens(dir, &name, flags)) {
         return fails(errno);
     }
-    // SAFETY: the caller's arguments.
+    // SAFETY: the caller's arguments are forwarded unchanged.
     let fd = narrow(unsafe { libc::syscall(libc::SYS_openat, dir, path, flags, mode) });
     if fd >= 0 {
         with(|recorder| recorder.opened(dir, &name, flags, fd));
@@ -74,37 +77,37 @@ pub unsafe extern "C" fn openat64(dir: c_int, path: *const c_char, flags: c_int,
 }
 
 /// # Safety
-/// As close(2).
+/// The requirements of close(2) apply.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn close(fd: c_int) -> c_int {
     with(|recorder| recorder.closed(fd));
-    // SAFETY: the caller's argument.
+    // SAFETY: the caller's argument is forwarded unchanged.
     narrow(unsafe { libc::syscall(libc::SYS_close, fd) })
 }
 
 /// # Safety
-/// As write(2).
+/// The requirements of write(2) apply.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn write(fd: c_int, bytes: *const c_void, len: size_t) -> ssize_t {
     let at = with(|recorder| recorder.knows(fd)).unwrap_or(false).then(|| {
-        // SAFETY: no memory is touched.
+        // SAFETY: `lseek` accesses no memory.
         unsafe { libc::lseek(fd, 0, libc::SEEK_CUR) }
     });
-    // SAFETY: the caller's arguments.
+    // SAFETY: the caller guarantees that `bytes` is valid for `len` bytes.
     unsafe { put(fd, bytes, len, at, |len| libc::syscall(libc::SYS_write, fd, bytes, len)) }
 }
 
 /// # Safety
-/// As pwrite(2).
+/// The requirements of pwrite(2) apply.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn pwrite64(fd: c_int, bytes: *const c_void, len: size_t, at: off64_t) -> ssize_t {
     let known = with(|recorder| recorder.knows(fd)).unwrap_or(false).then_some(at);
-    // SAFETY: the caller's arguments.
+    // SAFETY: the caller guarantees that `bytes` is valid for `len` bytes.
     unsafe { put(fd, bytes, len, known, |len| libc::syscall(libc::SYS_pwrite64, fd, bytes, len, at)) }
 }
 
 /// # Safety
-/// `bytes` points to `len` of them.
+/// `bytes` must be valid for reads of `len` bytes.
 unsafe fn put(
     fd: c_int,
     bytes: *const c_void,
@@ -119,7 +122,7 @@ unsafe fn put(
     };
     let written = system_call(room);
     if let (Some(at), Ok(count)) = (at, usize::try_from(written)) {
-        // SAFETY: the caller's promise, and no more was written than it gave.
+        // SAFETY: the caller guarantees that `bytes` is valid for `len` bytes, and `count` is at most `len`.
         let bytes = unsafe { std::slice::from_raw_parts(bytes.cast::<u8>(), count) };
         with(|recorder| recorder.wrote(fd, at.unsigned_abs(), bytes));
     }
@@ -127,7 +130,7 @@ unsafe fn put(
 }
 
 /// # Safety
-/// As fsync(2).
+/// The requirements of fsync(2) apply.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn fsync(fd: c_int) -> c_int {
     match with(|recorder| recorder.syncs(fd)) {
@@ -137,18 +140,18 @@ pub unsafe extern "C" fn fsync(fd: c_int) -> c_int {
 }
 
 /// # Safety
-/// As fdatasync(2).
+/// The requirements of fdatasync(2) apply.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn fdatasync(fd: c_int) -> c_int {
-    // SAFETY: the caller's argument.
+    // SAFETY: the caller's argument is forwarded unchanged.
     unsafe { fsync(fd) }
 }
 
 /// # Safety
-/// As ftruncate(2).
+/// The requirements of ftruncate(2) apply.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn ftruncate64(fd: c_int, len: off64_t) -> c_int {
-    // SAFETY: the caller's arguments.
+    // SAFETY: the caller's arguments are forwarded unchanged.
     let done = narrow(unsafe { libc::syscall(libc::SYS_ftruncate, fd, len) });
     if done == 0 {
         with(|recorder| recorder.truncated(fd, len.unsigned_abs()));
@@ -168,47 +171,47 @@ fn changing(call: Call, system_call: impl FnOnce() -> c_long) -> c_int {
 }
 
 /// # Safety
-/// As rename(2).
+/// The requirements of rename(2) apply.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn rename(from: *const c_char, to: *const c_char) -> c_int {
-    // SAFETY: the caller's arguments.
+    // SAFETY: the caller guarantees that both paths are valid C strings.
     let call = unsafe { Call::Rename(path_of(from), path_of(to)) };
-    // SAFETY: the caller's arguments.
+    // SAFETY: the caller's arguments are forwarded unchanged.
     changing(call, || unsafe { libc::syscall(libc::SYS_rename, from, to) })
 }
 
 /// # Safety
-/// As unlink(2).
+/// The requirements of unlink(2) apply.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn unlink(path: *const c_char) -> c_int {
-    // SAFETY: the caller's argument.
+    // SAFETY: the caller guarantees that `path` is a valid C string.
     unsafe { unlinkat(AT_FDCWD, path, 0) }
 }
 
 /// # Safety
-/// As rmdir(2).
+/// The requirements of rmdir(2) apply.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn rmdir(path: *const c_char) -> c_int {
-    // SAFETY: the caller's argument.
+    // SAFETY: the caller guarantees that `path` is a valid C string.
     unsafe { unlinkat(AT_FDCWD, path, AT_REMOVEDIR) }
 }
 
 /// # Safety
-/// As unlinkat(2).
+/// The requirements of unlinkat(2) apply.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn unlinkat(dir: c_int, path: *const c_char, flags: c_int) -> c_int {
-    // SAFETY: the caller's argument.
+    // SAFETY: the caller guarantees that `path` is a valid C string.
     let call = Call::Remove(dir, unsafe { path_of(path) });
-    // SAFETY: the caller's arguments.
+    // SAFETY: the caller's arguments are forwarded unchanged.
     changing(call, || unsafe { libc::syscall(libc::SYS_unlinkat, dir, path, flags) })
 }
 
 /// # Safety
-/// As mkdir(2).
+/// The requirements of mkdir(2) apply.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn mkdir(path: *const c_char, mode: c_uint) -> c_int {
-    // SAFETY: the caller's argument.
+    // SAFETY: the caller guarantees that `path` is a valid C string.
     let call = Call::MakeDir(unsafe { path_of(path) });
-    // SAFETY: the caller's arguments.
+    // SAFETY: the caller's arguments are forwarded unchanged.
     changing(call, || unsafe { libc::syscall(libc::SYS_mkdir, path, mode) })
 }

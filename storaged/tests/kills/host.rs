@@ -1,4 +1,4 @@
-//! A real storaged process, with the test as supervisor and as consensusd.
+//! Runs a real storaged process, with the test acting as its supervisor and as consensusd.
 
 use mareedb_config::Config;
 use mareedb_ipc::testing::NodeInProcess;
@@ -15,7 +15,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus};
 use std::time::{Duration, Instant};
 
-/// After so long without progress a test fails.
+/// Time without progress after which a test fails.
 const STALL: Duration = Duration::from_secs(60);
 
 /// The state that storaged sends after a Hello.
@@ -32,11 +32,11 @@ pub struct Host {
     receiver: Receiver,
     bell: Bell,
     child: Option<Child>,
-    /// Requests without an answer, by number.
+    /// Outstanding requests, by number.
     open: BTreeMap<u64, StorageRequest>,
     next_request: u64,
     next_attachment: u64,
-    /// Answers that have come, each with its request.
+    /// Received responses, each with its request.
     pub answers: Vec<(u64, StorageRequest, StorageAnswer)>,
     up: bool,
     recovered: Option<(u64, Recovered)>,
@@ -47,7 +47,7 @@ impl Host {
         Host::within(&std::env::temp_dir())
     }
 
-    /// storaged's data is in a new directory there.
+    /// Creates a host whose data directory is a new subdirectory of `directory`.
     pub fn within(directory: &Path) -> Host {
         let dir = tempfile::tempdir_in(directory).unwrap();
         let mut config = Config::default();
@@ -80,7 +80,8 @@ impl Host {
         let mut command = Command::new(std::env::current_exe().unwrap());
         command.env(plan.env.0, plan.env.1);
         let fds = plan.fds;
-        // SAFETY: only plain system calls between fork and exec, no allocation; the descriptors are open in the child.
+        // SAFETY: between fork and exec, the closure only makes system calls and does not allocate. The descriptors are
+        // open in the child.
         unsafe {
             command.pre_exec(move || {
                 nix::sys::prctl::set_pdeathsig(Signal::SIGKILL)?;
@@ -95,32 +96,32 @@ impl Host {
         self.child = Some(command.spawn().unwrap());
     }
 
-    /// Waits until the board shows that storaged is ready.
+    /// Waits until the status page shows that storaged is ready.
     pub fn await_ready(&mut self) {
         let begin = Instant::now();
         while self.board.get(Gauge::Ready) == 0 {
             self.check_alive();
-            assert!(begin.elapsed() < STALL, "storaged is never ready");
+            assert!(begin.elapsed() < STALL, "timed out waiting for storaged to become ready");
             self.pump(true);
         }
     }
 
-    /// SIGKILL, whatever it is doing.
+    /// Kills storaged with SIGKILL.
     pub fn kill(&mut self) {
         let mut child = self.child.take().unwrap();
         child.kill().unwrap();
         let status = child.wait().unwrap();
-        assert_eq!(status.signal(), Some(9), "storaged ended by itself: {status}, {}", self.exit_reason());
+        assert_eq!(status.signal(), Some(9), "storaged exited unexpectedly: {status}, {}", self.exit_reason());
     }
 
-    /// SIGTERM, and waits for the end.
+    /// Sends SIGTERM and waits for storaged to exit.
     pub fn stop(&mut self) -> ExitStatus {
         let child = self.child.as_mut().unwrap();
         kill(Pid::from_raw(child.id().try_into().unwrap()), Signal::SIGTERM).unwrap();
         self.ended()
     }
 
-    /// Waits until storaged has ended.
+    /// Waits for storaged to exit.
     pub fn ended(&mut self) -> ExitStatus {
         let begin = Instant::now();
         loop {
@@ -128,7 +129,7 @@ impl Host {
                 self.child = None;
                 return status;
             }
-            assert!(begin.elapsed() < STALL, "storaged does not end");
+            assert!(begin.elapsed() < STALL, "timed out waiting for storaged to exit");
             self.pump(true);
         }
     }
@@ -137,7 +138,7 @@ impl Host {
         self.board.read(Cell::ExitReason).unwrap_or_default()
     }
 
-    /// Takes messages. If there is none and `wait` is set, waits a little.
+    /// Processes incoming messages. If there are none and `wait` is set, waits briefly.
     pub fn pump(&mut self, wait: bool) {
         let mut some = false;
         while let Some((message, end)) = self.receiver.try_recv::<FromStorage>().unwrap() {
@@ -166,7 +167,8 @@ impl Host {
         }
         if !some && wait {
             let head = self.sender.head().unwrap();
-            // The doorbell rings for messages and for room; the limit is for a process that has ended.
+            // The doorbell rings for new messages and for free ring space. The timeout covers a process that has
+            // exited.
             if self.receiver.arm().unwrap() && self.sender.arm_progress(head).unwrap() {
                 self.bell.wait(Some(Duration::from_millis(10)));
             }
@@ -177,22 +179,22 @@ impl Host {
         if let Some(child) = &mut self.child
             && let Some(status) = child.try_wait().unwrap()
         {
-            panic!("storaged ended by itself: {status}, {}", self.exit_reason());
+            panic!("storaged exited unexpectedly: {status}, {}", self.exit_reason());
         }
     }
 
-    /// Sends without publishing; `false`: there is no room now.
+    /// Sends a message without publishing it. Returns `false` if the ring is full.
     pub fn try_send(&mut self, message: &ToStorage) -> bool {
         self.sender.try_send(message).unwrap().is_some()
     }
 
-    /// Sends without publishing, when there is room.
+    /// Sends a message without publishing it, waiting for ring space if necessary.
     pub fn send(&mut self, message: &ToStorage) {
         let begin = Instant::now();
         while !self.try_send(message) {
             self.sender.publish();
             self.check_alive();
-            assert!(begin.elapsed() < STALL, "no room");
+            assert!(begin.elapsed() < STALL, "timed out waiting for ring space");
             self.pump(true);
         }
     }
@@ -201,12 +203,12 @@ impl Host {
         self.sender.publish();
     }
 
-    /// Bytes in the ring that are not acknowledged.
+    /// Returns the number of unacknowledged bytes in the ring.
     pub fn unacknowledged(&mut self) -> u64 {
         self.sender.used().unwrap()
     }
 
-    /// Sends a request, whose answer will be in `answers`. `false`: there is no room now.
+    /// Sends a request whose response will be added to `responses`. Returns `false` if the ring is full.
     pub fn try_ask(&mut self, body: StorageRequest) -> bool {
         let request = self.next_request;
         let message = ToStorage::Request { request, body };
@@ -218,14 +220,14 @@ impl Host {
         sent
     }
 
-    /// Sends a request, and waits for the answer.
+    /// Sends a request and waits for the response.
     pub fn ask(&mut self, body: StorageRequest) -> StorageAnswer {
         let request = self.next_request;
         let begin = Instant::now();
         while !self.try_ask(body.clone()) {
             self.publish();
             self.check_alive();
-            assert!(begin.elapsed() < STALL, "no room");
+            assert!(begin.elapsed() < STALL, "timed out waiting for ring space");
             self.pump(true);
         }
         self.publish();
@@ -234,7 +236,7 @@ impl Host {
                 return self.answers.remove(at).2;
             }
             self.check_alive();
-            assert!(begin.elapsed() < STALL, "no answer");
+            assert!(begin.elapsed() < STALL, "timed out waiting for a response");
             self.pump(true);
         }
     }
@@ -245,7 +247,7 @@ impl Host {
         self.publish();
         while self.unacknowledged() > 0 {
             self.check_alive();
-            assert!(begin.elapsed() < STALL, "no acknowledgement");
+            assert!(begin.elapsed() < STALL, "timed out waiting for an acknowledgement");
             self.pump(true);
         }
     }
@@ -255,7 +257,7 @@ impl Host {
         let begin = Instant::now();
         let wait = |host: &mut Host| {
             host.check_alive();
-            assert!(begin.elapsed() < STALL, "storaged does not come up");
+            assert!(begin.elapsed() < STALL, "timed out waiting for storaged to start");
             host.pump(true);
         };
         while !self.up {
@@ -273,7 +275,7 @@ impl Host {
         }
     }
 
-    /// Paths of the segments, ascending.
+    /// Returns the segment paths in ascending order.
     pub fn segments(&self) -> Vec<PathBuf> {
         let dir = self.dir.path().join("log/shard-0");
         let mut paths: Vec<PathBuf> = std::fs::read_dir(dir)

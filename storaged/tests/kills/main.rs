@@ -1,6 +1,7 @@
-//! Kills, stops and damages real storaged processes. The test acts as consensusd, over rings as the supervisor makes them.
+//! Kills and stops real storaged processes, and corrupts their files. The test acts as consensusd, over the same rings
+//! that the supervisor creates.
 //!
-//! DUR-2, LOG-3, LOG-5, LOG-6, LOG-9, STO-PURGE.
+//! Covers DUR-2, LOG-3, LOG-5, LOG-6, LOG-9 and STO-PURGE.
 
 mod host;
 mod model;
@@ -16,7 +17,7 @@ use std::os::unix::fs::FileExt;
 use std::time::{Duration, Instant};
 
 const KILLS: u64 = 40;
-/// Directory on a small file system, for the test that needs one.
+/// The environment variable that names a directory on a small file system, for the full-disk test.
 const SMALL_DISK: &str = "KILLS_SMALL_DISK";
 
 fn main() {
@@ -28,11 +29,11 @@ fn main() {
     }
     let tests: [(&str, fn()); 9] = [
         ("nothing_is_lost_in_kills_under_load", nothing_is_lost_in_kills_under_load),
-        ("a_graceful_stop_ends_in_order", a_graceful_stop_ends_in_order),
-        ("damage_is_reported_with_file_and_offset", damage_is_reported_with_file_and_offset),
-        ("a_missing_end_is_noticed", a_missing_end_is_noticed),
+        ("a_graceful_stop_exits_cleanly", a_graceful_stop_ends_in_order),
+        ("corruption_is_reported_with_file_and_offset", damage_is_reported_with_file_and_offset),
+        ("a_missing_tail_is_detected", a_missing_end_is_noticed),
         ("a_commit_position_costs_no_write_of_its_own", a_commit_position_costs_no_write_of_its_own),
-        ("a_purge_beyond_what_is_persisted_is_refused", a_purge_beyond_what_is_persisted_is_refused),
+        ("a_purge_beyond_the_persisted_state_is_rejected", a_purge_beyond_what_is_persisted_is_refused),
         ("an_installed_snapshot_empties_the_log", an_installed_snapshot_empties_the_log),
         ("a_dropped_replica_leaves_nothing_behind", a_dropped_replica_leaves_nothing_behind),
         ("a_full_disk_stalls_the_log_and_nothing_else", a_full_disk_stalls_the_log_and_nothing_else),
@@ -44,7 +45,7 @@ fn main() {
         });
         trial.with_ignored_flag(name.starts_with("a_full_disk") && std::env::var_os(SMALL_DISK).is_none())
     });
-    // One at a time: a child of one test would inherit the descriptors of another.
+    // Run serially, because one test's child process would inherit another test's descriptors.
     let arguments = Arguments { test_threads: Some(1), ..Arguments::from_args() };
     libtest_mimic::run(&arguments, trials.into()).exit();
 }
@@ -63,7 +64,7 @@ fn nothing_is_lost_in_kills_under_load() {
     model.create(&mut host);
     for round in 0..number("KILLS", KILLS) {
         if model.dice.roll(5) == 0 {
-            // Killed while it recovers, or a little later.
+            // Kill storaged during recovery or shortly after it.
             let moment = Instant::now() + Duration::from_micros(model.dice.roll(60_000));
             while Instant::now() < moment {
                 host.pump(true);
@@ -80,7 +81,7 @@ fn nothing_is_lost_in_kills_under_load() {
                 let some = model.step(&mut host);
                 if model.dice.roll(6) == 0 || !some {
                     host.publish();
-                    // Now and then everything is acknowledged.
+                    // Occasionally wait until everything is acknowledged.
                     if model.dice.roll(30) == 0 {
                         host.settle();
                     }
@@ -90,7 +91,7 @@ fn nothing_is_lost_in_kills_under_load() {
                 }
             }
         }
-        // Killed in the middle of a burst.
+        // Kill storaged in the middle of a burst.
         for _ in 0..model.dice.roll(60) {
             if !model.step(&mut host) {
                 break;
@@ -112,12 +113,12 @@ fn nothing_is_lost_in_kills_under_load() {
     let last = segments.last().unwrap().to_str().unwrap();
     let begun: usize = last.rsplit('-').next().unwrap().parse().unwrap();
     eprintln!(
-        "{} operations, {cut} kills with some of them in flight, {early} during a start, {begun} segments, {} files",
+        "{} operations, {cut} kills with operations in flight, {early} during startup, {begun} segments, {} files",
         model.sent,
         segments.len()
     );
-    assert!(cut > 15, "only {cut} kills hit something");
-    assert!(begun > 2 * segments.len(), "segments were not used again");
+    assert!(cut > 15, "only {cut} kills interrupted an operation");
+    assert!(begun > 2 * segments.len(), "segments were not recycled");
     assert_eq!(host.board.get(Gauge::IoErrors), 0);
     assert!(host.stop().success());
 }
@@ -138,7 +139,7 @@ fn loaded(seed: u64) -> (Host, Model) {
     (host, model)
 }
 
-/// One replica of a group after the other, and storaged is killed at any moment.
+/// Repeatedly creates and drops a group's replica while killing storaged at random times.
 fn a_dropped_replica_leaves_nothing_behind() {
     let mut dice = Dice(number("KILLS_SEED", u64::from(std::process::id())));
     let group = FIRST_DATA_GROUP;
@@ -180,14 +181,14 @@ fn a_dropped_replica_leaves_nothing_behind() {
 fn a_graceful_stop_ends_in_order() {
     let (mut host, mut model) = loaded(1);
     host.await_ready();
-    // With operations in the ring, and more to come all the time, it still stops.
+    // storaged must stop even while operations keep arriving in the ring.
     for _ in 0..50 {
         model.step(&mut host);
     }
     host.publish();
     let status = host.stop();
     assert_eq!(status.code(), Some(i32::from(ExitCode::Done.code())), "{}", host.exit_reason());
-    assert!(host.board.get(Gauge::FsyncUsP99) > 0, "no latency was shown");
+    assert!(host.board.get(Gauge::FsyncUsP99) > 0, "no latency was published");
     host.start();
     let found = host.hello();
     model.check(&found);
@@ -195,7 +196,7 @@ fn a_graceful_stop_ends_in_order() {
     assert!(host.stop().success());
 }
 
-/// The path of the open segment, and the offsets of its last two batches.
+/// Returns the path of the open segment, and the offsets of its last two batches.
 fn last_batches(host: &Host) -> (std::path::PathBuf, usize, usize) {
     let written = |path: &std::path::PathBuf| {
         let bytes = std::fs::read(path).unwrap();
@@ -232,7 +233,7 @@ fn damage_is_reported_with_file_and_offset() {
     file.read_exact_at(&mut byte, at as u64 + 30).unwrap();
     file.write_all_at(&[byte[0] ^ 4], at as u64 + 30).unwrap();
     let before = std::fs::read(&path).unwrap();
-    // LOG-3: it stays an error, for nothing is skipped or overwritten.
+    // LOG-3: the error persists, because nothing is skipped or overwritten.
     for _ in 0..2 {
         assert_damaged(&mut host, &path);
     }
@@ -248,7 +249,7 @@ fn a_missing_end_is_noticed() {
         host.pump(true);
     }
     host.settle();
-    // The last batch was acknowledged, and no later one records that: only the status board, which outlives the process.
+    // No later batch records that the last one was acknowledged. Only the status page does, which outlives the process.
     host.kill();
     let ends: Vec<LogEnd> = host.board.read(Cell::LogEnds).unwrap();
     assert!(ends[0].batch > 0);
@@ -284,12 +285,12 @@ fn a_commit_position_costs_no_write_of_its_own() {
         host.send(&ToStorage::SaveCommitted { group, committed });
         host.settle();
     }
-    // After 200 ms without a batch they are written, too.
+    // Commit positions are also written after 200 ms without a batch.
     let idle = u64::try_from(began.elapsed().as_millis()).unwrap() / 200;
     let writes = host.board.get(Gauge::Flushes) - before;
-    assert!(writes <= 2 * idle + 2, "{writes} writes, the log was idle {idle} times at most");
-    assert_eq!(committed(&mut host), Some(last), "it is sent at once");
-    // With the next operation it is durable.
+    assert!(writes <= 2 * idle + 2, "{writes} writes, but the log was idle at most {idle} times");
+    assert_eq!(committed(&mut host), Some(last), "the commit position should be reported immediately");
+    // The commit position becomes durable with the next operation.
     while !model.append(&mut host, group) {
         host.pump(true);
     }
@@ -297,7 +298,7 @@ fn a_commit_position_costs_no_write_of_its_own() {
     host.kill();
     host.start();
     assert_eq!(committed(&mut host), Some(last));
-    // Also once the log is idle, when a mark is written, too.
+    // It also becomes durable once the log is idle, and is then followed by a mark.
     let upto = model.groups[&group].last;
     let before = host.board.get(Gauge::Flushes);
     host.send(&ToStorage::SaveCommitted { group, committed: upto });
@@ -328,7 +329,7 @@ fn an_installed_snapshot_empties_the_log() {
     let apply = StorageRequest::Apply { group, results_from: u64::MAX, upto };
     assert!(matches!(from.ask(apply), StorageAnswer::Applied { .. }));
     let StorageAnswer::Opened { snapshot, meta } = from.ask(StorageRequest::OpenSnapshot { group }) else {
-        panic!("no snapshot");
+        panic!("expected an opened snapshot");
     };
     assert_eq!(meta.last_applied, Some(upto));
 
@@ -346,7 +347,7 @@ fn an_installed_snapshot_empties_the_log() {
     for number in 0.. {
         let read = StorageRequest::ReadSnapshot { snapshot, cursor, max_bytes: 64 << 10 };
         let StorageAnswer::Chunk(chunk) = from.ask(read) else {
-            panic!("no chunk");
+            panic!("expected a chunk");
         };
         let next = chunk.next.clone();
         let put = StorageRequest::InstallChunk { install, number, chunk };
@@ -358,7 +359,7 @@ fn an_installed_snapshot_empties_the_log() {
     }
     let done = to.ask(StorageRequest::FinishInstall { group, install, meta: meta.clone() });
     assert_eq!(done, StorageAnswer::Snapshot(meta.clone()));
-    // It was answered: so it is durable, in the state and in the log.
+    // After the response, the installation must be durable in both the state and the log.
     to.kill();
     to.start();
     let found = to.hello();
@@ -377,9 +378,9 @@ fn an_installed_snapshot_empties_the_log() {
     model.check_entries(&mut to);
 }
 
-/// Runs only with `KILLS_SMALL_DISK=DIRECTORY`, on a file system of its own of 40 to 200 MB.
+/// Runs only with `KILLS_SMALL_DISK=DIRECTORY`, which must be on a dedicated file system of 40 to 200 MB.
 fn a_full_disk_stalls_the_log_and_nothing_else() {
-    let disk = std::env::var_os(SMALL_DISK).expect("asked for without it");
+    let disk = std::env::var_os(SMALL_DISK).expect("this test requires KILLS_SMALL_DISK");
     let disk = std::path::PathBuf::from(disk);
     let mut host = Host::within(&disk);
     let mut model = Model::new(8);
@@ -395,7 +396,7 @@ fn a_full_disk_stalls_the_log_and_nothing_else() {
     // Nothing is purged, so that segments run out.
     let begin = Instant::now();
     while host.board.get(Gauge::DiskStalled) == 0 {
-        assert!(begin.elapsed() < Duration::from_secs(60), "it never stalls");
+        assert!(begin.elapsed() < Duration::from_secs(60), "timed out waiting for the disk to be reported as stalled");
         if !model.append(&mut host, FIRST_DATA_GROUP) {
             host.publish();
             host.pump(true);
@@ -403,7 +404,7 @@ fn a_full_disk_stalls_the_log_and_nothing_else() {
     }
     assert!(host.unacknowledged() > 0);
     assert_eq!(host.board.get(Gauge::IoErrors), 0);
-    // The log goes on by itself when there is room.
+    // The log resumes automatically when space is available.
     std::fs::remove_file(&ballast).unwrap();
     host.settle();
     assert_eq!(host.board.get(Gauge::IoErrors), 0);

@@ -1,4 +1,4 @@
-//! A model of the node's data, and a random load that changes both.
+//! A model of the node's data, and a random workload that updates both the model and the node.
 
 use super::host::{Host, Recovered};
 use bytes::Bytes;
@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 
 pub const GROUPS: [GroupId; 2] = [META_GROUP, FIRST_DATA_GROUP];
 
-/// Random numbers (splitmix64).
+/// A pseudo-random number generator (splitmix64).
 pub struct Dice(pub u64);
 impl Dice {
     pub fn roll(&mut self, bound: u64) -> u64 {
@@ -21,7 +21,7 @@ impl Dice {
     }
 }
 
-/// The entry at a position. A membership, since storaged does not decode those.
+/// Returns the entry at a position. It is a membership entry, because storaged does not decode those.
 pub fn entry(position: LogPosition) -> LogEntry {
     let seed = position.index.wrapping_mul(31).wrapping_add(position.term);
     let len = usize::try_from(seed * seed % 5000).unwrap();
@@ -36,9 +36,9 @@ pub struct Group {
     pub committed: Option<LogPosition>,
     /// Terms by index.
     pub terms: BTreeMap<u64, u64>,
-    /// Being applied: never truncated.
+    /// The last entry requested to be applied. Entries up to it are never truncated.
     pub applying: Option<LogPosition>,
-    /// May be purged up to here.
+    /// The last persisted entry, up to which the log may be purged.
     pub persisted: Option<LogPosition>,
 }
 
@@ -78,7 +78,7 @@ impl Model {
         host.publish();
     }
 
-    /// Appends entries; `false`: there is no room now.
+    /// Appends entries. Returns `false` if the ring is full.
     pub fn append(&mut self, host: &mut Host, group: GroupId) -> bool {
         let count = 1 + self.dice.roll(8);
         let from = self.groups[&group].last.map_or(0, |last| last.index + 1);
@@ -96,7 +96,7 @@ impl Model {
         true
     }
 
-    /// One operation or request; `false`: there is no room now.
+    /// Sends one random operation or request. Returns `false` if the ring is full.
     pub fn step(&mut self, host: &mut Host) -> bool {
         self.take_answers(host);
         let group = GROUPS[usize::from(self.dice.roll(6) != 0)];
@@ -175,7 +175,7 @@ impl Model {
         sent
     }
 
-    /// Purges the data group. The meta group keeps its entries, which are moved when segments are used again.
+    /// Purges the data group. The meta group keeps its entries, which are moved when segments are recycled.
     fn purge(&mut self, host: &mut Host) -> bool {
         let group = FIRST_DATA_GROUP;
         let state = self.groups.get_mut(&group).unwrap();
@@ -193,7 +193,7 @@ impl Model {
         sent
     }
 
-    /// Updates the model by answers.
+    /// Updates the model from the received responses.
     pub fn take_answers(&mut self, host: &mut Host) {
         host.pump(false);
         for (_, asked, answer) in std::mem::take(&mut host.answers) {
@@ -207,12 +207,13 @@ impl Model {
                     assert!(meta.last_applied >= state.persisted);
                     state.persisted = meta.last_applied;
                 }
-                (asked, answer) => panic!("{asked:?} was answered with {answer:?}"),
+                (asked, answer) => panic!("unexpected response to {asked:?}: {answer:?}"),
             }
         }
     }
 
-    /// DUR-2: the node has exactly what was sent to it: what was acknowledged from its disk, the rest from the ring.
+    /// Checks that the node has exactly what was sent to it: acknowledged operations from its disk, and the rest from
+    /// the ring (DUR-2).
     pub fn check(&self, found: &Recovered) {
         assert_eq!(found.replicas.len(), self.groups.len());
         for state in &found.replicas {
@@ -221,7 +222,7 @@ impl Model {
             assert_eq!(state.vote.map(|(vote, _)| vote), expected.vote, "{group}");
             assert_eq!(state.purged, expected.purged, "{group}");
             assert_eq!(state.last, expected.last, "{group}");
-            // LOG-9: it may be an earlier one.
+            // LOG-9: the recovered commit position may be older.
             assert!(state.committed <= expected.committed, "{group}");
             assert!(state.applied.last_applied <= expected.applying, "{group}");
             assert!(state.persisted.last_applied >= expected.persisted, "{group}");
@@ -231,18 +232,18 @@ impl Model {
         assert_eq!(records, self.records);
     }
 
-    /// Every entry is there, byte for byte.
+    /// Checks that every entry reads back byte for byte.
     pub fn check_entries(&mut self, host: &mut Host) {
         for (group, state) in &self.groups {
             let mut from = state.purged.map_or(0, |purged| purged.index + 1);
             let to = state.last.map_or(0, |last| last.index + 1);
             while from < to {
-                // Answers of the load may come in between.
+                // Responses to the workload's requests may arrive in between.
                 let answer = host.ask(StorageRequest::ReadLog { group: *group, from, to, max_bytes: 100 << 10 });
                 let StorageAnswer::Log { entries } = answer else {
                     panic!("{group}: entry {from}: {answer:?}");
                 };
-                assert!(!entries.is_empty(), "{group}: entry {from} is gone");
+                assert!(!entries.is_empty(), "{group}: entry {from} is missing");
                 for found in entries {
                     let position = LogPosition { term: state.terms[&from], index: from };
                     assert_eq!(found, entry(position), "{group}");

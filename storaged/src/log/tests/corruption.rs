@@ -1,5 +1,5 @@
-//! Flipped bits, writes confirmed and not made, missing files: an error that names the place (LOG-3), or an exception in
-//! docs/formats/log.md.
+//! Tests that flipped bits, lost writes and missing files cause an error that names the location (LOG-3), except in the
+//! cases listed in docs/formats/log.md.
 
 use super::harness::{World, check_entries, done};
 use super::model::{content_of, replay};
@@ -11,11 +11,11 @@ use crate::log::recover::{LogError, Recovered, recover};
 use crate::log::{Log, LogOptions};
 use mareedb_ipc::wire::FIRST_DATA_GROUP;
 
-/// A whole batch on the disk, of the segment that it lies in.
+/// A valid batch on disk that belongs to the segment that contains it.
 struct DiskBatch {
     segment: u64,
     offset: u64,
-    /// Bytes that its checksum covers.
+    /// Length of the header and payload, without padding.
     covered: u64,
     lsn: u64,
     durable: u64,
@@ -50,11 +50,11 @@ fn batches_on_disk(disk: &SimDisk) -> Vec<DiskBatch> {
 /// The effect of a flipped bit.
 #[derive(Debug, PartialEq, Eq)]
 enum Expected {
-    /// The whole log: the bit is not needed.
+    /// The whole log is recovered, because the bit is unused.
     Unchanged,
-    /// An error that names this place.
+    /// Recovery fails with an error that names this location.
     Damage { segment: u64, offset: u64 },
-    /// The batches below an LSN: the damaged one looks as if it had never been written.
+    /// Only the batches below this LSN are recovered, because the corrupt one appears never to have been written.
     Prefix { below: u64 },
 }
 
@@ -62,7 +62,7 @@ impl World {
     /// Flips a bit in a copy of the disk after a crash, and opens the copy.
     pub(super) fn rot(&mut self, acknowledged: u64) {
         let whole = recover(&self.disk, 7, CACHE, 0, &|| {})
-            .unwrap_or_else(|error| panic!("LOG-3: a crash alone is no damage: {error}"));
+            .unwrap_or_else(|error| panic!("LOG-3: a crash was reported as corruption: {error}"));
         let batches = batches_on_disk(&self.disk);
         let mut rotten = self.disk.clone();
         rotten.limit(None);
@@ -71,7 +71,7 @@ impl World {
         let remembered = acknowledged * self.random(2);
         let remembered = remembered.max(self.disk.remembered().unwrap());
         let expected = expected(&batches, &whole, segment, bit / 8, remembered);
-        self.note(format!("rot: bit {bit} of segment {segment}, the board has {remembered}: {expected:?}"));
+        self.note(format!("bit rot: bit {bit} of segment {segment}, known acknowledged batch {remembered}: {expected:?}"));
         self.tally.rotten += 1;
         let before = rotten.segments().unwrap();
         let options = LogOptions { acknowledged: remembered, ..options() };
@@ -79,29 +79,29 @@ impl World {
             (Err(LogError::Damaged { segment: named, offset, what }), Expected::Damage { segment, offset: at }) => {
                 assert!(
                     (named, offset) == (segment, at) || named < segment,
-                    "LOG-3: the error for damage at {segment}, {at} names {named}, {offset}: {what}"
+                    "LOG-3: corruption at {segment}, {at} was reported at {named}, {offset}: {what}"
                 );
-                assert_eq!(rotten.segments().unwrap(), before, "LOG-3: something was written");
+                assert_eq!(rotten.segments().unwrap(), before, "LOG-3: the corrupt log was modified");
             }
             (Ok(log), Expected::Unchanged) => {
-                assert_eq!(content_of(&log.index), content_of(&whole.index), "DUR-2: rot");
+                assert_eq!(content_of(&log.index), content_of(&whole.index), "DUR-2: wrong content after bit rot");
                 check_entries(&log, &rotten);
             }
             (Ok(log), Expected::Prefix { below }) => {
                 self.tally.excused += u64::from(below <= acknowledged);
                 let kept = self.inputs.partition_point(|(lsn, _)| *lsn < below);
-                assert_eq!(content_of(&log.index), replay(&self.inputs[..kept]), "DUR-2: rot");
+                assert_eq!(content_of(&log.index), replay(&self.inputs[..kept]), "DUR-2: wrong content after bit rot");
                 check_entries(&log, &rotten);
             }
-            // The batch had purged entries that are overwritten since: only by them its loss is noticed.
+            // The lost batch purged entries that have since been overwritten. Only their absence reveals the loss.
             (Err(LogError::Damaged { what, .. }), Expected::Prefix { below })
                 if below <= acknowledged && what.ends_with("is missing") => {}
-            (Ok(log), expected) => panic!("LOG-3: it opens up to batch {}: {expected:?}", log.durable()),
-            (Err(error), expected) => panic!("LOG-3: {error}: {expected:?}"),
+            (Ok(log), expected) => panic!("LOG-3: recovered up to batch {}, expected {expected:?}", log.durable()),
+            (Err(error), expected) => panic!("LOG-3: {error}; expected {expected:?}"),
         }
     }
 
-    /// Draws a bit, mostly of a batch.
+    /// Picks a random bit, usually within a batch.
     fn some_bit(&mut self, batches: &[DiskBatch]) -> (u64, u64) {
         if self.random(4) == 0 {
             let segments = self.disk.segments().unwrap();
@@ -109,7 +109,7 @@ impl World {
             let segment = segments[usize::try_from(at).unwrap()];
             return (segment, self.random(self.disk.bytes(segment).unwrap() * 8));
         }
-        // Often near the end, where damage is hard to recognise.
+        // Favour the end of the log, where corruption is hard to detect.
         let at = batches.len() as u64 - 1;
         let back = if self.random(2) == 0 { at.min(8) } else { at };
         let batch = &batches[usize::try_from(at - self.random(back + 1)).unwrap()];
@@ -121,7 +121,7 @@ impl World {
 
 fn expected(batches: &[DiskBatch], whole: &Recovered, segment: u64, byte: u64, remembered: u64) -> Expected {
     let hit = batches.iter().find(|batch| {
-        // The header's last bytes have no meaning.
+        // The last bytes of the header are unused.
         let within = byte.wrapping_sub(batch.offset);
         batch.segment == segment && within < batch.covered && !(60..64).contains(&within)
     });
@@ -131,7 +131,7 @@ fn expected(batches: &[DiskBatch], whole: &Recovered, segment: u64, byte: u64, r
     let mut segments = whole.segments.iter().copied();
     let needed = segments.clone().any(|other| other <= segment && whole.index.live_in(other) > 0);
     let later = segments.find(|other| *other > segment);
-    // What follows the end of a sealed segment, or of the log, is ignored.
+    // Batches after the end of a sealed segment or of the log are ignored.
     let end = later.and_then(first).unwrap_or(whole.next_lsn);
     let Some(hit) = hit.filter(|hit| hit.lsn < end) else {
         return Expected::Unchanged;
@@ -139,7 +139,7 @@ fn expected(batches: &[DiskBatch], whole: &Recovered, segment: u64, byte: u64, r
     let damage = Expected::Damage { segment, offset: hit.offset };
     let alone = !batches.iter().any(|batch| batch.segment == segment && batch.lsn != hit.lsn);
     if later.is_some() {
-        // LOG-11: the next segment begins with all small state.
+        // LOG-11: the next segment starts with all metadata.
         return if needed { damage } else { Expected::Unchanged };
     }
     let confirmed =
@@ -170,12 +170,12 @@ fn damage_to_acknowledged_bytes_is_an_error_with_a_place() {
         let kind = usize::try_from(world.random(3)).unwrap();
         match kind {
             0 => {
-                // Any bit of the header that has a meaning, or of the records.
+                // Flip a significant bit of the header.
                 let bit = world.random(51 * 8) + place.offset * 8;
                 world.disk.flip(place.segment, usize::try_from(bit).unwrap());
             }
             1 => {
-                // A write that was confirmed and not made.
+                // Simulate a write that the disk confirmed but lost.
                 let zeros = vec![0; place.bytes];
                 world.disk.write(place.segment, place.offset, &zeros).unwrap();
             }
@@ -187,10 +187,10 @@ fn damage_to_acknowledged_bytes_is_an_error_with_a_place() {
             // LOG-3
             Err(LogError::Damaged { .. }) => {}
             Err(other) => panic!("{other}"),
-            Ok(log) => panic!("damage {kind} at {place:?} went unnoticed: {:?}", log.index.last),
+            Ok(log) => panic!("corruption of kind {kind} at {place:?} was not detected: {:?}", log.index.last),
         }
     }
-    assert!(seeds(120).count() < 100 || kinds.iter().all(|count| *count > 5), "{kinds:?} were tried");
+    assert!(seeds(120).count() < 100 || kinds.iter().all(|count| *count > 5), "too few cases of some kind: {kinds:?}");
 }
 
 #[test]
@@ -212,7 +212,7 @@ fn rot_is_noticed_when_an_entry_is_read() {
         Err(LogError::Damaged { segment, offset, .. })
             if (segment, offset) == (place.segment, place.offset)
     ));
-    // A read that fails is no damage, and may be tried again.
+    // A failed read is not corruption, and can be retried.
     world.disk.flip(place.segment, bit);
     world.disk.fail_read_in(0);
     let plan = || world.log.plan(FIRST_DATA_GROUP, index, index + 1, 1);
@@ -230,13 +230,13 @@ fn a_missing_end_is_noticed_by_what_the_board_remembers() {
     let remembered = LogOptions { acknowledged: world.log.durable(), ..options() };
     let last = *world.log.segments.last().unwrap();
     let mut lost = world.disk.clone();
-    // The last batch: no later one records that it was durable.
+    // Erase the last batch, which no later batch records as durable.
     let at = world.log.offset - batch::BLOCK as u64;
     lost.write(last, at, &[0; batch::BLOCK]).unwrap();
     let before = lost.segments().unwrap();
     let opened = Log::open(&mut lost, remembered, &|| {});
     assert!(matches!(opened, Err(LogError::Damaged { segment, .. }) if segment == last));
-    assert_eq!(lost.segments().unwrap(), before, "something was written");
+    assert_eq!(lost.segments().unwrap(), before, "the corrupt log was modified");
     assert!(open(&mut lost).is_ok());
     assert!(Log::open(&mut world.disk, remembered, &|| {}).is_ok());
 }

@@ -1,11 +1,12 @@
-//! DUR-2: runs of a log, each ended by a crash, over a disk that loses, tears and reorders writes, fails, fills up and rots.
+//! DUR-2: repeatedly crashes a log on a disk that loses, tears and reorders writes, fails, fills up and suffers bit
+//! rot.
 
 use super::harness::{Tally, World};
 use super::seeds;
 
 pub(super) const SEEDS: u64 = 200;
 
-/// Ten runs of a seed.
+/// Runs and crashes a log ten times with one seed.
 pub(super) fn run(seed: u64, total: &mut Tally) {
     let mut world = World::new(seed);
     for run in 0..10 {
@@ -39,18 +40,18 @@ fn nothing_acknowledged_is_lost_in_hundreds_of_crashes() {
     for seed in seeds {
         run(seed, &mut met);
     }
-    // With fewer the test would show little.
+    // Check that each scenario occurred often enough for the test to be meaningful.
     let often = |what: &str, count: u64, least: u64| {
         assert!(!all || count > least, "{what}: only {count}");
         eprintln!("{what}: {count}");
     };
-    often("segments begun", met.rolls, 500);
+    often("segments started", met.rolls, 500);
     often("records moved", met.moves, 50);
-    often("operations lost and delivered again", met.redelivered, 500);
+    often("operations lost and redelivered", met.redelivered, 500);
     often("writes failed", met.failed, 20);
-    often("segments without room", met.full, 50);
+    often("segment preparations on a full disk", met.full, 50);
     often("recoveries interrupted", met.interrupted, 300);
-    often("bits rotten", met.rotten, 300);
+    often("bits flipped", met.rotten, 300);
     often("copies over older ones", met.left_over, 300);
-    often("bits of the unconfirmed end rotten", met.excused, 5);
+    often("bits flipped in the unconfirmed tail", met.excused, 5);
 }

@@ -1,4 +1,4 @@
-//! Copies of a log's directory that have more than the log: a second pass over a first one that was made while the node ran.
+//! Tests log directories with leftover segments, which result from copying over an earlier copy of a running node.
 
 use super::harness::{World, check_entries};
 use super::model::content_of;
@@ -8,7 +8,7 @@ use crate::log::Log;
 use crate::log::recover::recover;
 
 impl World {
-    /// Keeps a copy of the disk, with any part of the writes in flight.
+    /// Saves a copy of the disk that includes an arbitrary part of the in-flight writes.
     pub(super) fn copy(&mut self) {
         let mut copy = self.disk.clone();
         copy.crash();
@@ -36,12 +36,12 @@ impl World {
         }
         self.tally.left_over += 1;
         let whole = recover(&self.disk, 7, CACHE, 0, &|| {})
-            .unwrap_or_else(|error| panic!("LOG-3: a crash alone is no damage: {error}"));
+            .unwrap_or_else(|error| panic!("LOG-3: a crash was reported as corruption: {error}"));
         let log = Log::open(&mut copy, options(), &|| {})
-            .unwrap_or_else(|error| panic!("LOG-11: beside old segments {deleted:?}: {error}"));
-        assert_eq!(content_of(&log.index), content_of(&whole.index), "LOG-11: beside old segments {deleted:?}");
+            .unwrap_or_else(|error| panic!("LOG-11: with leftover segments {deleted:?}: {error}"));
+        assert_eq!(content_of(&log.index), content_of(&whole.index), "LOG-11: with leftover segments {deleted:?}");
         check_entries(&log, &copy);
         let again = recover(&copy, 7, CACHE, 0, &|| {}).unwrap();
-        assert!(again.left_over.is_empty(), "LOG-11: they stay");
+        assert!(again.left_over.is_empty(), "LOG-11: leftover segments were not deleted");
     }
 }

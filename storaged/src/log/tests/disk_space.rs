@@ -1,4 +1,4 @@
-//! Tests of segments that are used again, and of a disk without room for another one.
+//! Tests segment recycling and the behaviour on a full disk.
 
 use super::harness::{Held, World, done};
 use super::{GROUPS, SEGMENT, open, options};
@@ -34,7 +34,7 @@ fn a_cold_group_neither_pins_the_log_nor_is_it_lost() {
             assert!(world.segments_on_disk() <= files + world.files.len());
         }
         let rolls = world.tally.rolls;
-        assert!(rolls > 60, "only {rolls} segments were begun");
+        assert!(rolls > 60, "only {rolls} segments were started");
         world.check_entries();
     }
 }
@@ -49,7 +49,7 @@ fn a_segment_that_a_plan_points_to_is_not_used_again() {
     let oldest = world.log.segments[0];
     let plan = world.log.plan(FIRST_DATA_GROUP, 0, 1, 1);
     let upto = world.log.index.groups[&FIRST_DATA_GROUP].last.unwrap();
-    // LOG-7: nothing is needed there, but that is not durable yet.
+    // LOG-7: the purges make the segment obsolete, but are not durable yet.
     for group in GROUPS {
         let upto = world.log.index.groups[&group].last.unwrap_or(upto);
         done(world.put(vec![Change::Purge { group, upto }]));
@@ -70,7 +70,8 @@ fn a_segment_that_a_plan_points_to_is_not_used_again() {
     ));
 }
 
-/// Seed 1459 of the crash tests: a flipped bit in the only batch of the only segment was an empty log.
+/// Regression test for crash seed 1459, in which a flipped bit in the only batch of the only segment produced an empty
+/// log.
 #[test]
 fn the_segment_before_is_kept_until_a_batch_follows_the_checkpoint_of_the_open_one() {
     let mut world = World::new(23);
@@ -95,15 +96,15 @@ fn the_segment_before_is_kept_until_a_batch_follows_the_checkpoint_of_the_open_o
     assert!(matches!(open(&mut rotten), Err(LogError::Damaged { segment: 2, .. })));
 }
 
-/// A start makes the next segment. It must not take the file of the segment before the open one: after a crash in the middle, one damaged
-/// block would leave an empty log.
+/// Startup creates the next segment, but must not recycle the one before the open segment. Otherwise a crash during
+/// startup and one corrupt block would leave an empty log.
 #[test]
 fn a_start_keeps_the_segment_before_one_that_holds_its_checkpoint_only() {
     let mut world = World::new(29);
     done(world.make_room(usize::try_from(SEGMENT).unwrap()));
     assert_eq!(world.log.segments, [1, 2]);
     let mut crashes = 0;
-    // What a crash leaves of a write is random.
+    // Vary which sectors of a write survive the crash.
     for (calls, draw) in (0..).flat_map(|calls| (0..8).map(move |draw| (calls, draw))) {
         let mut disk = world.disk.clone();
         for _ in 0..draw {
@@ -118,23 +119,23 @@ fn a_start_keeps_the_segment_before_one_that_holds_its_checkpoint_only() {
         }
         crashes += 1;
         disk.flip(2, 100);
-        // The whole log, or an error; not an empty log.
+        // Recovery must return the whole log or an error, never an empty log.
         match open(&mut disk) {
             Ok(log) => assert_eq!(log.index.checkpoint(), world.log.index.checkpoint()),
             Err(error) => assert!(matches!(error, LogError::Damaged { .. }), "{error}"),
         }
     }
-    assert!(crashes > 8, "it makes a file and writes to it");
-    // Without room for another file it takes that one.
+    assert!(crashes > 8, "startup should both create a file and write to it");
+    // Without space for another file, startup does recycle that segment.
     let mut full = world.disk.clone();
     full.limit(Some(full.taken() + SEGMENT / 2));
     let log = open(&mut full).unwrap();
-    assert_eq!(log.segments, [2, 4], "the third could not be made");
+    assert_eq!(log.segments, [2, 4], "creating segment 3 should have failed");
     assert_eq!(log.index.checkpoint(), world.log.index.checkpoint());
 }
 
-/// A full disk (docs/formats/log.md): no write is taken that would need another segment, nothing that was acknowledged is lost, and the log
-/// goes on by itself when there is room.
+/// On a full disk, the log accepts no write that needs another segment, loses no acknowledged data, and resumes
+/// automatically when space is available (docs/formats/log.md).
 #[test]
 fn a_full_disk_without_spare_segments_takes_nothing_and_loses_nothing() {
     let mut world = World::new(17);
@@ -151,13 +152,13 @@ fn a_full_disk_without_spare_segments_takes_nothing_and_loses_nothing() {
             held => assert_eq!(held, Err(Held::Full)),
         }
         refused += 1;
-        assert_eq!(world.inputs.len(), before, "it was not taken");
-        assert_eq!(world.log.in_flight(), 0, "nothing of it was begun");
+        assert_eq!(world.inputs.len(), before, "the append should not be accepted");
+        assert_eq!(world.log.in_flight(), 0, "no write should be started");
     }
     let written = world.inputs.len();
-    assert_eq!(world.disk.taken(), taken, "no incomplete file");
+    assert_eq!(world.disk.taken(), taken, "no incomplete file should remain");
     world.check_entries();
-    // A restart does not help, and does no harm.
+    // A restart fails, but does no harm.
     world.disk.limit(Some(taken));
     for _ in 0..2 {
         match open(&mut world.disk) {
@@ -165,7 +166,7 @@ fn a_full_disk_without_spare_segments_takes_nothing_and_loses_nothing() {
             other => panic!("{other:?}"),
         }
     }
-    // With a little room the node can elect a leader, and serve reads.
+    // With a little free space, the node can elect a leader and serve reads.
     world.disk.limit(Some(taken + SEGMENT / 2));
     for restart in 1..=3 {
         world.log = open(&mut world.disk).unwrap();
@@ -189,7 +190,7 @@ fn a_full_disk_without_spare_segments_takes_nothing_and_loses_nothing() {
     world.check_entries();
 }
 
-/// A log whose entries are purged, opened again with larger segments.
+/// Returns a log whose entries are all purged, reopened with a larger segment size.
 fn with_spares_of_another_size() -> World {
     let mut world = World::new(19);
     for _ in 0..300 {
@@ -206,8 +207,8 @@ fn with_spares_of_another_size() -> World {
     world
 }
 
-/// A file that could not be used for the next segment stays the oldest spare one: otherwise later files would be used or deleted before it,
-/// and a restart would take the gap for damage.
+/// A file that could not be recycled remains the oldest spare. Otherwise later files would be recycled or deleted
+/// first, and a restart would treat the gap as corruption.
 #[test]
 fn a_file_that_could_not_be_used_again_keeps_its_place() {
     let mut world = with_spares_of_another_size();
@@ -229,7 +230,7 @@ fn a_file_that_could_not_be_used_again_keeps_its_place() {
     assert!(!world.disk.segments().unwrap().contains(&oldest));
 }
 
-/// On a full disk it would stand before those that can be used again.
+/// On a full disk, a spare file of the wrong size would block the usable files behind it.
 #[test]
 fn a_spare_file_of_another_size_is_deleted() {
     let mut world = with_spares_of_another_size();

@@ -1,11 +1,11 @@
-//! Tests the crash tests: with each failpoint of the log they fail within the seeds of a short run.
+//! Verifies that the crash tests detect each of the log's failpoints within the seeds of a short run.
 
 use super::crash::{SEEDS, run};
 use super::harness::Tally;
 use crate::log::failpoint::{Failpoint, plant};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
-/// The first seed with which the tests fail, and the message of that.
+/// Returns the first seed that fails with the failpoint set, and the panic message.
 fn found(failpoint: Failpoint) -> Option<(u64, String)> {
     for seed in 1..=SEEDS {
         plant(Some(failpoint));
@@ -24,11 +24,11 @@ fn found(failpoint: Failpoint) -> Option<(u64, String)> {
 
 fn must_find(failpoint: Failpoint, rules: &[&str]) {
     let Some((seed, message)) = found(failpoint) else {
-        panic!("{failpoint:?} is not found");
+        panic!("{failpoint:?} was not detected");
     };
     let head: String = message.chars().take(100).collect();
-    eprintln!("{failpoint:?} is found by seed {seed}: {head}");
-    assert!(rules.iter().any(|rule| message.contains(rule)), "{failpoint:?} is found, but not by {rules:?}: {message}");
+    eprintln!("{failpoint:?} was detected by seed {seed}: {head}");
+    assert!(rules.iter().any(|rule| message.contains(rule)), "{failpoint:?} was detected, but not by {rules:?}: {message}");
 }
 
 #[test]

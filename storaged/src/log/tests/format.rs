@@ -27,7 +27,7 @@ fn node_record() -> NodeRecord {
     NodeRecord { name: "id".to_owned(), value: Bytes::from_static(b"v") }
 }
 
-/// Each change with its encoding, without that of the operation's id before it.
+/// Returns each kind of change with its encoding, excluding the preceding operation id.
 fn changes() -> Vec<(Change, &'static str)> {
     let (group, replica) = (GROUP, REPLICA);
     let entries = vec![
@@ -45,7 +45,7 @@ fn changes() -> Vec<(Change, &'static str)> {
         (Change::Purge { group, upto: at(9) }, "04 01 02 09"),
         (Change::Committed { group, committed: Some(at(9)) }, "05 01 01 02 09"),
         (Change::Node(node_record()), "06 026964 0176"),
-        // 0.2.0
+        // Added in 0.2.0.
         (Change::Drop { group, replica }, "07 01 05"),
     ]
 }
@@ -75,7 +75,7 @@ fn records() -> Vec<(Record, String)> {
         (moved, "02 01 01 02 09 00"),
         (Record::Mark, "03"),
         (installed, "04 01 02 09 01"),
-        // 0.2.0
+        // Added in 0.2.0.
         (Record::Dropped(vec![(GROUP, REPLICA)]), "05 01 01 05"),
     ];
     let others = others.map(|(record, bytes)| (record, bytes.to_owned()));

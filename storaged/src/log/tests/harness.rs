@@ -1,4 +1,4 @@
-//! A log, its disk, and what was written.
+//! A test harness that holds a log, its simulated disk, and the history of writes.
 
 use super::super::batch::{Change, Record};
 use super::super::index::Location;
@@ -18,11 +18,11 @@ pub(super) struct World {
     generation: RandomId,
     position: u64,
     pub(super) term: u64,
-    /// Each with the LSN of its batch.
+    /// All written inputs, each with the LSN of its batch.
     pub(super) inputs: Vec<(u64, Input)>,
-    /// The disk's number and the LSN of each write.
+    /// The disk's write id and the LSN of each in-flight write.
     pub(super) in_flight: Vec<(u64, u64)>,
-    /// Where the last batch of each segment ends.
+    /// End offset of the last batch in each segment.
     ends: BTreeMap<u64, u64>,
     pub(super) files: VecDeque<FileWork>,
     /// Planned reads, not fetched yet.
@@ -34,7 +34,7 @@ pub(super) struct World {
     pub(super) tally: Tally,
 }
 
-/// Counts what happened, to check that the test covers enough.
+/// Event counts, used to check the test's coverage.
 #[derive(Default)]
 pub(super) struct Tally {
     pub(super) rolls: u64,
@@ -48,16 +48,16 @@ pub(super) struct Tally {
     pub(super) left_over: u64,
 }
 
-/// Why a step was not done.
+/// The reason why a step did not complete.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Held {
     /// The machine or the process has stopped.
     Stopped,
-    /// The disk is full: it may be done later.
+    /// The disk is full, and the step can be retried later.
     Full,
 }
 
-/// Asserts that a step was done.
+/// Asserts that a step succeeded.
 pub(super) fn done(result: Result<(), Held>) {
     assert_eq!(result, Ok(()));
 }
@@ -131,7 +131,7 @@ impl World {
         Ok(())
     }
 
-    /// Begins a segment if the batch does not fit, as the shard does.
+    /// Starts a new segment if the batch does not fit, as the shard does.
     pub(super) fn make_room(&mut self, bytes: usize) -> Result<(), Held> {
         if self.log.fits(bytes) {
             return Ok(());
@@ -141,7 +141,7 @@ impl World {
             self.files.extend(self.log.prepare());
             if let Some(write) = self.log.begin_segment() {
                 self.tally.rolls += 1;
-                self.note(format!("segment {} begins with batch {}", write.location.segment, write.lsn));
+                self.note(format!("segment {} starts with batch {}", write.location.segment, write.lsn));
                 self.start_write(write);
                 self.finish_all();
                 return Ok(());
@@ -150,7 +150,7 @@ impl World {
         }
     }
 
-    /// What the shard's file thread does.
+    /// Runs the next file operation, as the shard's file thread does.
     pub(super) fn do_file_work(&mut self) -> Result<(), Held> {
         let Some(work) = self.files.pop_front() else {
             return Ok(());
@@ -178,13 +178,13 @@ impl World {
         Ok(())
     }
 
-    /// LOG-2: each batch has blocks of its own, whatever was recovered or used again before.
+    /// Starts a write, and checks that it overlaps no earlier batch, even after recovery or recycling (LOG-2).
     pub(super) fn start_write(&mut self, write: Write) {
         let Location { segment, offset, bytes, lsn } = write.location;
         let end = self.ends.insert(segment, offset + bytes as u64);
         assert!(
             end.is_none_or(|end| end <= offset),
-            "LOG-2: batch {lsn} of segment {segment} at {offset}, the one before ends at {end:?}"
+            "LOG-2: batch {lsn} of segment {segment} starts at {offset}, but the previous batch ends at {end:?}"
         );
         let flight = self.disk.start(write.location.segment, write.location.offset, &write.bytes);
         self.in_flight.push((flight, write.lsn));
@@ -220,7 +220,7 @@ impl World {
         self.put(vec![Change::Append { group, entries }])
     }
 
-    /// The position of a random entry.
+    /// Returns the position of a random entry.
     pub(super) fn some_position(&mut self, group: GroupId) -> Option<LogPosition> {
         let state = &self.log.index.groups[&group];
         let positions: Vec<LogPosition> = state.entries.values().map(|slot| slot.position).collect();
@@ -228,7 +228,7 @@ impl World {
         positions.get(usize::try_from(at).unwrap()).copied()
     }
 
-    /// LOG-8: every entry can be read, and is as it was written.
+    /// Checks that every entry reads back as it was written (LOG-8).
     pub(super) fn check_entries(&self) {
         check_entries(&self.log, &self.disk);
     }
@@ -238,7 +238,7 @@ impl World {
     }
 }
 
-/// Every entry can be read, and is as it was written.
+/// Checks that every entry reads back as it was written.
 pub(super) fn check_entries(log: &Log, disk: &SimDisk) {
     for (group, state) in &log.index.groups {
         let mut at = state.purged.map_or(0, |purged| purged.index + 1);
@@ -265,7 +265,7 @@ impl Drop for World {
                 eprintln!("  {step}");
             }
             eprintln!(
-                "again: CRASH_SEED={} ./test --unit storaged log::tests::{}",
+                "to reproduce: CRASH_SEED={} ./test --unit storaged log::tests::{}",
                 self.seed,
                 std::thread::current().name().and_then(|name| name.strip_prefix("log::tests::")).unwrap_or("crash")
             );

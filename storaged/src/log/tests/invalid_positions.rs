@@ -1,4 +1,4 @@
-//! Tests of records with impossible positions, or that contradict the log.
+//! Tests records that have impossible positions or contradict the log.
 
 use super::*;
 use crate::log::batch::{self, Change};
@@ -14,7 +14,7 @@ fn operation(change: Change) -> Record {
     Record::Operation { id, change }
 }
 
-/// A replica, and a log of so many entries of so many bytes.
+/// Returns records that create a replica and append `count` entries of `bytes` bytes each.
 fn entries(count: u64, bytes: usize) -> [Record; 2] {
     let group = FIRST_DATA_GROUP;
     let create = Change::Create { group, replica: ReplicaId(1), range: KeyRange::whole() };
@@ -48,12 +48,12 @@ fn numbers_that_no_log_has_are_refused() {
         operation(Change::Purge { group, upto: last }),
         Record::Installed { group, upto: last, alone: true },
         mark(None, Some(last)),
-        // The last entry lies below the purged ones.
+        // The last entry is before the last purged entry.
         mark(Some(first), None),
     ];
     let create = || operation(Change::Create { group, replica: ReplicaId(1), range: KeyRange::whole() });
     for record in records {
-        // As a record to be written, and on the disk.
+        // The record must be rejected both on append and during recovery.
         let mut disk = SimDisk::new(1);
         let mut log = open(&mut disk).unwrap();
         let write = log.take(vec![create()]).unwrap();
@@ -81,13 +81,13 @@ fn numbers_that_no_log_has_are_refused() {
     let mut index = Index::new(0);
     let location = Location { segment: 1, offset: 0, bytes: batch::BLOCK, lsn: 1 };
     index.take(create(), location).unwrap();
-    // The end never lies below the purge mark.
+    // The end of the log never moves before the last purged entry.
     let upto = LogPosition { index: 2, ..last };
     index.take(operation(Change::Purge { group, upto }), location).unwrap();
     let alone = Record::Installed { group, upto: first, alone: true };
     index.take(alone, location).unwrap();
     assert_eq!(index.groups[&group].last, Some(upto));
-    // The one before the last takes no entry after it.
+    // No entry can follow the second highest index.
     let upto = LogPosition { index: u64::MAX - 1, ..last };
     index.take(operation(Change::Purge { group, upto }), location).unwrap();
     let entries = vec![LogEntry { position: last, body: EntryBody::Blank }];
@@ -95,7 +95,7 @@ fn numbers_that_no_log_has_are_refused() {
     assert!(index.take(append, location).is_err());
 }
 
-/// Once the segments before a checkpoint are deleted, nothing else has the small state.
+/// Once the earlier segments are deleted, a checkpoint is the only copy of the metadata.
 #[test]
 fn a_checkpoint_that_contradicts_the_log_is_refused() {
     let group = FIRST_DATA_GROUP;
@@ -129,7 +129,7 @@ fn a_checkpoint_that_contradicts_the_log_is_refused() {
         let at = write.location;
         disk.write(at.segment, at.offset, &write.bytes).unwrap();
         log.written(write.lsn);
-        // As the next batch on the disk, and as a record to be written.
+        // Test the record both during recovery and on append.
         let forged = LogBatch {
             segment: at.segment,
             lsn: write.lsn + 1,
@@ -183,7 +183,7 @@ fn an_entry_is_read_from_its_batch_only_when_that_is_durable() {
         catch_unwind(AssertUnwindSafe(planned))
     };
     assert!(matches!(plan(None), Ok(false)));
-    let panic = plan(Some(Failpoint::Evicted)).expect_err("it is in its batch alone");
-    let message = panic.downcast_ref::<String>().expect("a text");
+    let panic = plan(Some(Failpoint::Evicted)).expect_err("reading an evicted entry that is not durable should panic");
+    let message = panic.downcast_ref::<String>().expect("the panic payload should be a string");
     assert!(message.starts_with("LOG-8"), "{message}");
 }

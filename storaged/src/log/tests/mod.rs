@@ -1,7 +1,7 @@
-//! Tests the log over a simulated disk, against a model that loses nothing.
+//! Tests the log on a simulated disk against a lossless model.
 //!
-//! `CRASH_SEEDS` is the number of seeds that the crash tests run, `CRASH_SEED` a single one. A failure prints the seed, the steps, and the
-//! command that repeats it.
+//! `CRASH_SEEDS` sets the number of seeds that the crash tests run, and `CRASH_SEED` selects a single seed. A failure
+//! prints the seed, the steps, and the command that reproduces it.
 
 use super::recover::LogError;
 use super::*;
@@ -34,11 +34,11 @@ fn open(disk: &mut SimDisk) -> Result<Log, LogError> {
     Log::open(disk, options(), &|| {})
 }
 
-/// The seeds of a test: so many, unless the environment has other ones.
+/// Returns the seeds to run: `1..=default`, unless `CRASH_SEED` or `CRASH_SEEDS` is set.
 pub(crate) fn seeds(default: u64) -> RangeInclusive<u64> {
     let number = |name: &str| {
         let text = std::env::var(name).ok()?;
-        Some(text.parse::<u64>().unwrap_or_else(|_| panic!("{name} is a number")))
+        Some(text.parse::<u64>().unwrap_or_else(|_| panic!("{name} must be a number")))
     };
     match number("CRASH_SEED") {
         Some(seed) => seed..=seed,

@@ -1,4 +1,4 @@
-//! A model of the log that loses nothing: it computes the expected content from the writes.
+//! A lossless model of the log, which computes the expected content from the writes.
 
 use super::super::batch::Change;
 use super::super::index::{self, Index};
@@ -7,7 +7,7 @@ use mareedb_ipc::wire::lasting::log::EntryBody;
 use mareedb_ipc::wire::{GroupId, LogPosition, OperationId, ReplicaId, Vote};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// The body of an entry. It follows from the position, so that every read can be checked.
+/// Derives an entry's body from its position, so that every read can be checked.
 pub(super) fn body(position: LogPosition) -> EntryBody {
     let seed = position.index.wrapping_mul(31).wrapping_add(position.term);
     let len = usize::try_from(seed * seed % 3000).unwrap();
@@ -19,7 +19,7 @@ pub(super) fn body(position: LogPosition) -> EntryBody {
     }
 }
 
-/// A group of the model.
+/// The model of one group's log.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Plain {
     vote: Option<(Vote, OperationId)>,
@@ -57,16 +57,16 @@ pub(super) struct Content {
     records: BTreeMap<String, Bytes>,
 }
 
-/// What is written to the log, one record each.
+/// An input to the log, which is written as one record.
 #[derive(Clone, Debug)]
 pub(super) enum Input {
     Operation(OperationId, Change),
-    /// Without an id, and alone in its batch.
+    /// An installed snapshot. It has no operation id, and is the only record in its batch.
     Installed(GroupId, LogPosition),
 }
 
 impl Input {
-    /// A short form for the list of steps.
+    /// Returns a short description for the step journal.
     pub(super) fn brief(&self) -> String {
         match self {
             Input::Operation(id, Change::Append { group, entries }) => {
@@ -81,7 +81,7 @@ impl Input {
     }
 }
 
-/// The expected content of a log with these inputs, each with the LSN of its batch.
+/// Computes the expected content of a log from its inputs, each paired with the LSN of its batch.
 pub(super) fn replay(inputs: &[(u64, Input)]) -> Content {
     let mut content = Content::default();
     for (_, input) in inputs {
@@ -127,7 +127,7 @@ pub(super) fn replay(inputs: &[(u64, Input)]) -> Content {
     content
 }
 
-/// The content of a log, by its index.
+/// Extracts the content of a log from its index.
 pub(super) fn content_of(index: &Index) -> Content {
     let plain = |state: &index::Group| Plain {
         vote: state.vote,

@@ -8,7 +8,7 @@ use crate::log::{Log, LogOptions};
 use std::io::ErrorKind;
 
 impl World {
-    /// Runs random steps, with a fault of the disk or a crash in the middle of one, then recovers.
+    /// Runs random steps, possibly interrupted by a disk fault, and then crashes and recovers.
     pub(super) fn run_and_crash(&mut self, steps: u64) {
         match self.random(6) {
             0 | 1 => {
@@ -28,7 +28,7 @@ impl World {
         }
         for _ in 0..self.random(steps) {
             if self.random(400) == 0 && !self.in_flight.is_empty() {
-                // A write fails, and storaged ends: only recovery shows what is on disk.
+                // A failed write makes storaged exit, and only recovery can determine what is on disk.
                 let (flight, lsn) = self.in_flight.remove(0);
                 self.disk.fail(flight);
                 self.note(format!("the write of batch {lsn} fails"));
@@ -42,7 +42,8 @@ impl World {
         self.crash();
     }
 
-    /// DUR-2: everything that was acknowledged is recovered, and nothing that was never written.
+    /// Crashes the log, and checks that recovery finds everything that was acknowledged and nothing that was never
+    /// written (DUR-2).
     pub(super) fn crash(&mut self) {
         let acknowledged = self.log.durable();
         self.note(format!("crash; batch {acknowledged} was acknowledged"));
@@ -66,7 +67,7 @@ impl World {
         }
     }
 
-    /// Opens the log, while the machine stops and the disk fails again and again (LOG-4).
+    /// Reopens the log while repeatedly injecting crashes and disk failures (LOG-4).
     fn reopen(&mut self, acknowledged: u64) -> Log {
         loop {
             match self.random(8) {
@@ -84,12 +85,12 @@ impl World {
                 }
                 _ => {}
             }
-            // The status board remembers it, unless the whole machine has crashed.
+            // The status page retains the acknowledged LSN unless the whole machine crashed.
             let remembered = acknowledged * self.random(2);
             let options = LogOptions { acknowledged: remembered, ..options() };
             match Log::open(&mut self.disk, options, &|| {}) {
                 Ok(log) => {
-                    self.note(format!("open up to batch {}", log.durable()));
+                    self.note(format!("recovered up to batch {}", log.durable()));
                     break log;
                 }
                 Err(LogError::Io(error)) => {
@@ -100,12 +101,13 @@ impl World {
                     }
                     self.disk.crash();
                 }
-                Err(damage) => panic!("LOG-3: a crash alone is no damage: {damage}"),
+                Err(damage) => panic!("LOG-3: a crash was reported as corruption: {damage}"),
             }
         }
     }
 
-    /// How many inputs were recovered: all acknowledged ones, and a prefix of the others, whole batches only.
+    /// Returns the number of recovered inputs. They must be all acknowledged inputs and a prefix of the rest, in whole
+    /// batches.
     fn kept(&self, acknowledged: u64) -> usize {
         let last = self.log.index.last;
         let least = self
@@ -127,23 +129,23 @@ impl World {
             }
         }
         panic!(
-            "DUR-2: acknowledged up to batch {acknowledged}, found {last:?}, {least} of {} records; then {:?}\nis {found:?}\nmust {:?}",
+            "DUR-2: acknowledged up to batch {acknowledged}, found {last:?}, {least} of {} records; remaining batches {:?}\nactual: {found:?}\nexpected: {:?}",
             self.inputs.len(),
             self.inputs[least..].iter().map(|(lsn, _)| lsn).collect::<Vec<_>>(),
             replay(&self.inputs[..least]),
         );
     }
 
-    /// LOG-6: the ring delivers the end again, and the log recognises what it has.
+    /// Redelivers the most recent operations as the ring does, and checks that the log recognises duplicates (LOG-6).
     fn deliver_again(&mut self, again: Vec<(u64, Input)>) {
         for (_, input) in self.inputs.iter().rev().take(5) {
             if let Input::Operation(id, _) = input {
-                assert!(self.log.has(*id), "LOG-6: {id:?} is not recognised");
+                assert!(self.log.has(*id), "LOG-6: {id:?} was not recognised as a duplicate");
             }
         }
         for (_, input) in again {
             if let Input::Operation(id, _) = &input {
-                assert!(!self.log.has(*id), "LOG-6: {id:?} is not in the log");
+                assert!(!self.log.has(*id), "LOG-6: lost operation {id:?} was treated as a duplicate");
                 self.tally.redelivered += 1;
                 done(self.write(vec![input]));
             }

@@ -1,4 +1,4 @@
-//! Tests of single rules of the log.
+//! Tests individual invariants of the log.
 
 use super::harness::{World, done};
 use super::model::{content_of, replay};
@@ -57,7 +57,7 @@ fn a_segment_size_that_changes_is_no_damage() {
     world.check_entries();
 }
 
-/// RAFT-5: also once the record is gone, and only checkpoints know of it.
+/// RAFT-5 must hold even when the drop record is gone and only checkpoints list the replica.
 #[test]
 fn a_dropped_replica_never_comes_back() {
     let mut world = World::new(11);
@@ -75,6 +75,6 @@ fn a_dropped_replica_never_comes_back() {
     let id = OperationId { generation: RandomId(9), position: 1 };
     let change = create(first);
     let again = world.log.take(vec![Record::Operation { id, change }]);
-    let why = again.expect_err("it is refused");
+    let why = again.expect_err("recreating the replica should be rejected");
     assert!(why.contains("RAFT-5"), "{why}");
 }

@@ -9,7 +9,7 @@ use mareedb_ipc::wire::lasting::log::NodeRecord;
 use mareedb_ipc::wire::{FIRST_DATA_GROUP, LogPosition, ReplicaId, Vote};
 
 impl World {
-    /// A random step. A full disk is no error: what had no room was not written.
+    /// Runs a random step. A full disk is not an error, because the write is simply skipped.
     pub(super) fn step(&mut self) -> Result<(), Held> {
         match self.random_step() {
             Err(Held::Full) | Ok(()) => {}
@@ -17,7 +17,7 @@ impl World {
         }
         assert_eq!(self.log.index.recount(), self.log.index.counted());
         if self.random(16) == 0 {
-            // LOG-8: with writes in flight.
+            // LOG-8: entries must be readable while writes are in flight.
             self.check_entries();
         }
         Ok(())
@@ -29,7 +29,7 @@ impl World {
             9 => self.vote()?,
             10 => self.truncate()?,
             11 | 12 => {
-                // The other group is cold: it keeps its entries for long.
+                // Purge only the data group, so that the other group is cold and keeps its entries for a long time.
                 if let Some(upto) = self.some_position(FIRST_DATA_GROUP) {
                     let group = FIRST_DATA_GROUP;
                     self.put(vec![Change::Purge { group, upto }])?;
@@ -40,7 +40,7 @@ impl World {
             15 => {
                 self.finish_all();
                 if let Some(write) = self.log.closing() {
-                    self.note(format!("batch {} closes", write.lsn));
+                    self.note(format!("batch {} is a closing batch", write.lsn));
                     self.start_write(write);
                 }
                 if self.log.is_beginning() {
@@ -64,7 +64,8 @@ impl World {
         Ok(())
     }
 
-    /// Purges everything and uses the files again at once, while the purge may be in flight and while reads are planned.
+    /// Purges everything and immediately recycles the files, while reads are planned and the purge may still be in
+    /// flight.
     fn reuse_at_once(&mut self) -> Result<(), Held> {
         for group in GROUPS {
             let state = &self.log.index.groups[&group];
@@ -92,7 +93,7 @@ impl World {
         self.do_all_file_work()
     }
 
-    /// Drops a replica, and creates another one of its group.
+    /// Drops a replica and creates a new one for the same group.
     fn replace_replica(&mut self) -> Result<(), Held> {
         let group = self.group();
         let state = &self.log.index.groups[&group];
@@ -110,7 +111,7 @@ impl World {
         self.put(vec![Change::Vote { group, vote }])
     }
 
-    /// Truncates, with another change in the same batch: both must be recovered, or none.
+    /// Truncates the log and makes another change in the same batch. Recovery must find both or neither.
     fn truncate(&mut self) -> Result<(), Held> {
         let group = self.group();
         let Some(last) = self.some_position(group) else {
@@ -131,18 +132,18 @@ impl World {
         };
         self.term += 1;
         self.write(vec![Input::Installed(group, upto)])?;
-        // The shard continues only when it is durable.
+        // The shard continues only after the record is durable.
         self.finish_all();
         Ok(())
     }
 
-    /// What the shard does in each turn.
+    /// Recycles segments and moves cold entries, as the shard does in each loop iteration.
     pub(super) fn manage_segments(&mut self) -> Result<(), Held> {
         self.log.recycle();
         self.files.extend(self.log.begun());
         self.files.extend(self.log.prepare());
         self.files.extend(self.log.surplus());
-        // Fetched one step after they were planned, when the log has changed (LOG-7).
+        // Fetch the plans of an earlier step, so that the log has changed in between (LOG-7).
         for plan in std::mem::take(&mut self.cold) {
             let group = plan.group();
             let entries = plan.fetch(&self.disk).unwrap_or_else(|error| panic!("LOG-7: {group}: {error}"));

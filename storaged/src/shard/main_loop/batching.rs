@@ -9,17 +9,17 @@ use mareedb_ipc::wire::OperationId;
 use mareedb_ipc::wire::storage::ToStorage;
 use mareedb_ipc::world::{Failpoint, failpoint, now};
 
-/// Messages taken in one turn.
+/// Maximum number of messages received in one loop iteration.
 const MESSAGES_MAX: usize = 4096;
 
 impl<W: BatchWriter> ShardLoop<W> {
-    /// Takes the records of the threads, and the messages in the ring.
+    /// Collects the next batch from the worker threads' records and the messages in the ring.
     pub(super) fn take(&mut self) -> Result<Pending, Ended> {
         let mut pending = Pending::default();
         for record in std::mem::take(&mut self.internal) {
             self.accept_internal(record, &mut pending);
         }
-        // So that one more message, of any size, still fits into the batch, and the batch into a segment.
+        // Stop early enough that one more message of any size fits into the batch, and the batch into a segment.
         let quarter = usize::try_from(self.config.storage.segment_bytes / 4).unwrap_or(usize::MAX);
         let enough = quarter.min(BATCH_BYTES_MAX / 2);
         for _ in 0..MESSAGES_MAX {
@@ -31,14 +31,15 @@ impl<W: BatchWriter> ShardLoop<W> {
             };
             self.accept(message, end, bytes, &mut pending)?;
         }
-        // LOG-9: saved with the next log write, or once the log is idle.
+        // LOG-9: commit positions are saved with the next log write, or once the log is idle.
         if std::mem::take(&mut self.log_commits) || !pending.records.is_empty() {
             pending.records.extend(self.take_commit_records());
         }
         Ok(pending)
     }
 
-    /// The next message, with the end of its record and its bytes, unless a replica is being created.
+    /// Returns the next message with its end position in the ring and its size. Returns `None` while a replica is being
+    /// created or dropped.
     fn next_message(&mut self) -> Result<Option<(ToStorage, u64, usize)>, Ended> {
         if let Some(created) = self.creating.take_if(|creating| creating.done) {
             return Ok(Some((created.message, created.end, created.bytes)));
@@ -54,7 +55,7 @@ impl<W: BatchWriter> ShardLoop<W> {
         }))
     }
 
-    /// The commit positions that are not logged yet.
+    /// Removes the commit positions that are not logged yet, and returns them as records.
     pub(super) fn take_commit_records(&mut self) -> Vec<Record> {
         std::mem::take(&mut self.unlogged_commits)
             .into_iter()
@@ -78,7 +79,7 @@ impl<W: BatchWriter> ShardLoop<W> {
         }
     }
 
-    /// Adds a message to the next batch: as a record if it is an operation, and the step that follows.
+    /// Adds a message to the next batch: a record if it is an operation, and the step to run once the batch is durable.
     fn accept(&mut self, message: ToStorage, end: u64, bytes: usize, pending: &mut Pending) -> Result<(), Ended> {
         let id = OperationId { generation: self.receiver.generation(), position: end };
         let change = match message {
@@ -91,7 +92,7 @@ impl<W: BatchWriter> ShardLoop<W> {
                 pending.steps.push((Some(end), what));
                 return Ok(());
             }
-            // LOG-6: what was recovered and is delivered again is in the log already.
+            // LOG-6: skip a redelivered operation that is already in the log.
             _ if self.log.lock().has(id) && !failpoint(Failpoint::RedeliveryTaken) => {
                 pending.steps.push((Some(end), AfterDurable::Operation));
                 return Ok(());
@@ -101,7 +102,8 @@ impl<W: BatchWriter> ShardLoop<W> {
             {
                 Change::Create { group, replica, range }
             }
-            // Logged once a thread has created it, which takes too long for the main loop on a slow disk.
+            // A worker thread creates the replica before it is logged, because that would block the main loop on a slow
+            // disk.
             ToStorage::CreateReplica { group, replica, ref range } => {
                 let range = range.clone();
                 enqueue(&self.threads.create, CreateReplica { group, replica, range })?;
@@ -123,19 +125,19 @@ impl<W: BatchWriter> ShardLoop<W> {
             ToStorage::Truncate { group, last } => Change::Truncate { group, last },
             ToStorage::Purge { group, upto } if group.is_journal() => Change::Purge { group, upto },
             ToStorage::Purge { group, upto } => {
-                // It may be asked for by what a tree had persisted that cannot be opened any more.
+                // The purge may be based on the persisted position of a tree that can no longer be opened.
                 self.store.resume_unreadable(group, Some(upto));
                 let persisted = self.store.persisted(group);
                 let persisted = persisted.and_then(|meta| meta.last_applied);
                 // The log is the state machine's write-ahead log: entries that are not persisted there must stay.
                 if persisted.is_none_or(|at| at.index < upto.index) {
                     return Err(Ended::broken(format!(
-                        "STO-PURGE: {group}: purge up to {upto}, persisted is {persisted:?}"
+                        "STO-PURGE: {group}: cannot purge up to {upto}, because the state is persisted only up to {persisted:?}"
                     )));
                 }
                 Change::Purge { group, upto }
             }
-            // LOG-9: saved with the next log write.
+            // LOG-9: the commit position is saved with the next log write.
             ToStorage::SaveCommitted { group, committed } => {
                 self.unlogged_commits.insert(group, (id, committed));
                 pending.steps.push((Some(end), AfterDurable::Operation));

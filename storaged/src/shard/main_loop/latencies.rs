@@ -1,10 +1,10 @@
-//! Shows on the status board how long durable log writes take.
+//! Publishes the latency of durable log writes on the status page.
 
 use mareedb_ipc::{BoardWriter, Cell, Gauge, Histogram};
 use std::collections::VecDeque;
 use std::time::Duration;
 
-/// Recent durations of writes.
+/// Recent write latencies, and a histogram of all of them.
 #[derive(Default)]
 pub(super) struct Latencies {
     recent: VecDeque<u64>,

@@ -1,4 +1,5 @@
-//! The shard's main loop: takes messages off the ring, writes them to the log, acknowledges in order.
+//! The shard's main loop, which receives messages from the ring, writes them to the log, and acknowledges them in
+//! order.
 
 mod batching;
 mod latencies;
@@ -27,16 +28,16 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-/// So long after the start no file is made for the next segment.
+/// Time after startup during which preparing the next segment's file is deferred.
 const STARTUP: Duration = Duration::from_secs(1);
-/// An idle log gets its closing mark after so long.
+/// Idle time after which the log gets a closing mark.
 const IDLE: Duration = Duration::from_millis(200);
-/// Bytes of a batch beside its header and records, with some to spare.
+/// A generous bound on the size of a batch, excluding its header and records.
 const BATCH_EXTRA_BYTES: usize = 256;
 
-/// What follows once a batch is durable.
+/// An action to run once a batch is durable.
 pub(super) struct Step {
-    /// Where the ring's head moves then, if the step comes from a message.
+    /// The position to which the ring's head advances, if the step comes from a message.
     pub(super) end: Option<u64>,
     /// The batch that must be durable first.
     pub(super) lsn: u64,
@@ -54,9 +55,9 @@ pub(super) enum AfterDurable {
         request: u64,
         body: StorageRequest,
     },
-    /// The log has the record of an installed snapshot.
+    /// Completes a snapshot installation that is now recorded in the log.
     Installed(Installed),
-    /// The log has dropped this replica.
+    /// Removes the state of a replica whose drop is now recorded in the log.
     Dropped(GroupId, ReplicaId),
 }
 
@@ -74,7 +75,7 @@ pub(super) struct Pending {
     bytes: usize,
 }
 
-/// A message that waits for its replica to be created, and others behind it.
+/// A message that waits for its replica to be created, and blocks all later messages.
 struct Creating {
     message: ToStorage,
     end: u64,
@@ -83,24 +84,24 @@ struct Creating {
     done: bool,
 }
 
-/// What is due after a turn.
+/// The main loop's next action after an iteration.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Next {
     Turn,
-    /// Nothing until the doorbell rings.
+    /// Sleep until the doorbell rings.
     Wait,
 }
 
-/// Where the pending records go.
+/// The result of trying to place the pending records in a segment.
 enum Placement {
     Fits(Write),
-    /// The next segment begins with this checkpoint.
+    /// The records must wait for this checkpoint, which starts the next segment.
     NewSegment(Write),
-    /// Waits for the next segment's file.
+    /// The records must wait until the next segment can be started.
     Wait,
 }
 
-/// What a main loop has beside [`Shared`].
+/// The resources that a main loop needs in addition to [`Shared`].
 pub(super) struct ShardLoopParts<W> {
     pub(super) number: u16,
     pub(super) receiver: Receiver,
@@ -112,7 +113,7 @@ pub(super) struct ShardLoopParts<W> {
     pub(super) writer: W,
 }
 
-/// The main loop, whatever runs it and writes for it.
+/// The shard's main loop, independent of its runtime and batch writer.
 pub(super) struct ShardLoop<W> {
     number: u16,
     pub(super) receiver: Receiver,
@@ -131,13 +132,14 @@ pub(super) struct ShardLoop<W> {
     /// Records that wait for a segment.
     pub(super) pending: Option<Pending>,
     creating: Option<Creating>,
-    /// Since when the state of a dropped replica is being removed. No message is taken meanwhile: the next may create another one.
+    /// The time at which removal of a dropped replica's state started. No message is received until it completes,
+    /// because the next one may create another replica.
     dropping: Option<Instant>,
-    /// Requests sent to the applying thread.
+    /// Number of requests sent to the apply thread.
     pub(super) applies_sent: u64,
     /// Commit positions that are not in the log yet (LOG-9).
     pub(super) unlogged_commits: BTreeMap<GroupId, (OperationId, Option<LogPosition>)>,
-    /// Log them although nothing else is to be logged.
+    /// Whether to log the commit positions even if there are no other records.
     log_commits: bool,
     pub(super) internal: VecDeque<InternalRecord>,
     /// Whether entries are being moved to another segment.
@@ -148,7 +150,7 @@ pub(super) struct ShardLoop<W> {
 }
 
 impl<W: BatchWriter> ShardLoop<W> {
-    /// Does nothing before [`ShardLoop::begin`].
+    /// Creates the main loop. It does nothing until [`ShardLoop::start`] is called.
     pub(super) fn new(shared: &Shared, parts: ShardLoopParts<W>) -> ShardLoop<W> {
         ShardLoop {
             number: parts.number,
@@ -179,14 +181,15 @@ impl<W: BatchWriter> ShardLoop<W> {
         }
     }
 
-    /// To be called before the first turn.
+    /// Resumes interrupted snapshot installations and announces that storaged is up. Call this before the first
+    /// iteration.
     pub(super) fn begin(&mut self) {
         self.complete_installs();
         self.answers.send(&FromStorage::Up { attachment: self.answers.attachment() });
     }
 
-    /// Logs installed snapshots whose record a crash has prevented. That no end of the log is missing instead was checked before it was
-    /// sealed (LOG-10).
+    /// Logs installed snapshots that a crash left unrecorded. The other possible cause, a missing end of the log, was
+    /// ruled out before the log was sealed (LOG-10).
     fn complete_installs(&mut self) {
         let log = self.log.lock();
         for (group, ..) in self.store.replicas() {
@@ -216,7 +219,7 @@ impl<W: BatchWriter> ShardLoop<W> {
         Ok(Next::Wait)
     }
 
-    /// Does what can be done now.
+    /// Runs one iteration of the main loop.
     pub(super) async fn turn(&mut self) -> Result<Next, Ended> {
         self.take_reports()?;
         self.finish_writes()?;
@@ -224,18 +227,18 @@ impl<W: BatchWriter> ShardLoop<W> {
         self.release()?;
         let stopping = self.stop.load(Ordering::Acquire);
         let idle = stopping || self.write_next().await? == Next::Wait;
-        // Again, for messages that needed no write.
+        // Release again, for messages that needed no write.
         self.release()?;
         self.manage_segments()?;
         let answered = self.answers.flush()?;
-        // The doorbell rings when a write, a file or a replica is done.
+        // The doorbell rings when a write, file operation or replica operation completes.
         let blocked = self.pending.is_some() || self.creating.is_some() || self.dropping.is_some();
         let receives = !stopping && !blocked && self.may_write();
         if idle && answered && (!receives || self.receiver.arm()?) { Ok(Next::Wait) } else { Ok(Next::Turn) }
     }
 
     fn take_reports(&mut self) -> Result<(), Ended> {
-        // Also damage that a reader thread met.
+        // This includes corruption that a reader thread found.
         if let Some(damage) = self.store.damage() {
             return Err(damage.into());
         }
@@ -270,7 +273,7 @@ impl<W: BatchWriter> ShardLoop<W> {
     fn finish_writes(&mut self) -> Result<(), Ended> {
         while let Some(Written { lsn, took, result }) = self.writer.next_written() {
             if let Err(why) = result {
-                return Err(Ended::Failed(exit_code_of(&why), format!("write of batch {lsn} of the log: {why}")));
+                return Err(Ended::Failed(exit_code_of(&why), format!("cannot write batch {lsn} to the log: {why}")));
             }
             self.latencies.record(took);
             self.board.add(Gauge::Flushes, 1);
@@ -288,7 +291,7 @@ impl<W: BatchWriter> ShardLoop<W> {
         self.board.set(Gauge::DiskStalled, u64::from(stalled));
     }
 
-    /// Acknowledges durable messages: moves the ring's head past them (LOG-1).
+    /// Acknowledges durable messages by moving the ring's head past them (LOG-1).
     fn release(&mut self) -> Result<(), Ended> {
         let durable =
             if failpoint(Failpoint::HeadBeforeDurable) { self.log.lock().issued() } else { self.log.lock().durable() };
@@ -365,7 +368,7 @@ impl<W: BatchWriter> ShardLoop<W> {
     }
 
     fn place(&self, pending: &mut Pending) -> Result<Placement, Ended> {
-        // Encoded records take a little more than the messages.
+        // Encoded records are slightly larger than their messages.
         let records = RECORD_EXTRA_BYTES * pending.records.len();
         let need = pending.bytes + records + BATCH_EXTRA_BYTES;
         let mut log = self.log.lock();
@@ -376,10 +379,10 @@ impl<W: BatchWriter> ShardLoop<W> {
         if !log.fits_empty(need) {
             return Err(Ended::Failed(
                 ExitCode::Config,
-                format!("{need} bytes fit into no segment: raise storage.segment_bytes"),
+                format!("a batch of {need} bytes does not fit into a log segment: raise storage.segment_bytes"),
             ));
         }
-        // A segment begins once everything before is durable (LOG-4).
+        // A segment may start only when all earlier batches are durable (LOG-4).
         let begun = (log.in_flight() == 0).then(|| log.begin_segment()).flatten();
         Ok(begun.map_or(Placement::Wait, Placement::NewSegment))
     }
@@ -399,18 +402,18 @@ impl<W: BatchWriter> ShardLoop<W> {
         Ok(())
     }
 
-    /// Recycles old segments, and has a file ready for the next one.
+    /// Recycles old segments and prepares the file for the next one.
     fn manage_segments(&mut self) -> Result<(), Ended> {
         let mut log = self.log.lock();
         log.recycle();
         self.board.set(Gauge::LogFileBytes, log.file_bytes());
-        // A restart has more urgent work than a file for later.
+        // Just after a restart, other work is more urgent than preparing the next file.
         let starting = now().saturating_duration_since(self.began) < STARTUP
             && log.used_bytes() < self.config.storage.segment_bytes / 4;
         let surplus = log.surplus();
         let prepare = if starting { None } else { log.prepare() };
         let file_work = [log.begun(), surplus, prepare];
-        // One at a time, and none while the last one waits to be logged.
+        // Run one move at a time, and none while the previous one waits to be logged.
         let idle = !self.moving && self.internal.is_empty() && self.pending.is_none();
         let cold = if idle { log.cold() } else { Vec::new() };
         drop(log);
@@ -425,7 +428,7 @@ impl<W: BatchWriter> ShardLoop<W> {
     }
 }
 
-/// Since when the log has got no batch. Requests alone do not count.
+/// Tracks the time since the last batch was issued. Requests that write nothing do not reset it.
 pub(super) struct IdleTimer {
     since: Instant,
     last_lsn: u64,
@@ -436,7 +439,7 @@ impl IdleTimer {
         IdleTimer { since: now(), last_lsn: 0 }
     }
 
-    /// To be called after each turn.
+    /// Resets the timer if a batch was issued. Call this after each loop iteration.
     pub(super) fn update(&mut self, log: &Log) {
         let last_lsn = log.issued();
         if last_lsn != self.last_lsn {

@@ -1,4 +1,4 @@
-//! Answers a Hello and dispatches requests, when the head reaches them.
+//! Responds to `Hello` messages and dispatches requests when the ring's head reaches them.
 
 use super::{AfterDurable, InternalRecord, ShardLoop};
 use crate::exit::Ended;
@@ -11,7 +11,8 @@ use mareedb_ipc::wire::storage::{FromStorage, ReplicaState, StorageRequest};
 use mareedb_ipc::wire::{GroupId, LogPosition};
 
 impl<W: BatchWriter> ShardLoop<W> {
-    /// The last commit position that consensusd sent: not logged yet, about to be, or `logged`.
+    /// Returns the last commit position that consensusd sent, whether it is unlogged, in the pending batch, or
+    /// `logged`.
     fn committed(&self, group: GroupId, logged: Option<LogPosition>) -> Option<LogPosition> {
         if let Some((_, committed)) = self.unlogged_commits.get(&group) {
             return *committed;
@@ -28,9 +29,12 @@ impl<W: BatchWriter> ShardLoop<W> {
             .unwrap_or(logged)
     }
 
-    /// Whether the state can be sent to a new consensusd. Requests of its predecessor to the applying thread may still change it: an entry
-    /// applied later would make the persisted state newer than the applied one that was sent, and a snapshot installed later removes
-    /// entries up to an end that the new consensusd does not know, so that its next entry would leave a hole (RAFT-2).
+    /// Returns whether the state can be sent to a new consensusd.
+    ///
+    /// The previous consensusd's requests to the apply thread may still change the state. An entry that is applied
+    /// later would make the persisted state newer than the reported applied state. A snapshot that is installed later
+    /// would remove entries up to a position that the new consensusd does not know, so its next append would leave a
+    /// hole (RAFT-2).
     pub(crate) fn is_settled(&self, durable: u64) -> bool {
         {
             let mut reports = self.reports.lock();
@@ -80,7 +84,8 @@ impl<W: BatchWriter> ShardLoop<W> {
         self.answers.send(&message);
     }
 
-    /// Sends a request to its thread; none waits for another's disk.
+    /// Dispatches a request to its worker thread, so that different kinds of request do not wait for each other's disk
+    /// I/O.
     pub(super) fn dispatch(&mut self, number: u64, body: StorageRequest) -> Result<(), Ended> {
         let request = Request { number, body };
         match request.body {
@@ -104,7 +109,7 @@ impl<W: BatchWriter> ShardLoop<W> {
     }
 }
 
-/// Never blocks: the queue is bounded by how many requests consensusd has open.
+/// Queues a job without blocking. The number of outstanding consensusd requests bounds the queue.
 pub(super) fn enqueue<T>(thread: &Sender<T>, job: T) -> Result<(), Ended> {
-    thread.send(job).map_err(|_| Ended::broken("a storage thread has ended"))
+    thread.send(job).map_err(|_| Ended::broken("a storage worker thread has exited"))
 }

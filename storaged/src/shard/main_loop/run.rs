@@ -9,22 +9,22 @@ use mareedb_ipc::{Bell, ExitCode, Gauge};
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-/// The loop turns at least so often, to prove that it runs.
+/// Maximum interval between loop iterations, which serve as proof of liveness.
 const TURN_INTERVAL: Duration = Duration::from_millis(40);
-/// After so many turns other tasks run.
+/// Number of consecutive iterations after which the loop yields to other tasks.
 const TURNS_IN_A_ROW: u32 = 4;
-/// How often latencies are shown on the board.
+/// Interval at which latencies are published on the status page.
 const SHOW_INTERVAL: Duration = Duration::from_millis(500);
 
-/// What the main loop runs on.
+/// The runtime that drives the main loop.
 pub(crate) trait Runtime {
-    /// Waits until the doorbell rings, or a turn is due. Several rings wake it once.
+    /// Waits until the doorbell rings or the next iteration is due. Multiple wake-ups are coalesced.
     async fn wait(&mut self);
     /// Lets other tasks on the same thread run.
     async fn yield_now(&mut self);
 }
 
-/// An executor over io_uring, where another task reads the doorbell.
+/// An io_uring executor, on which another task reads the doorbell.
 pub(crate) struct Executor(pub(crate) Receiver<()>);
 
 impl Runtime for Executor {
@@ -41,7 +41,7 @@ impl Runtime for Executor {
     }
 }
 
-/// A thread of its own, which sleeps on the doorbell.
+/// A dedicated thread that sleeps on the doorbell.
 pub(crate) struct Thread(pub(crate) Bell);
 
 impl Runtime for Thread {
@@ -85,8 +85,8 @@ impl<W: BatchWriter> ShardLoop<W> {
             idle.update(&self.log.lock());
             if next == Next::Turn {
                 in_a_row += 1;
-                // Writes that were begun are submitted when this task waits. Each pass through the executor costs several system calls:
-                // so it runs in between only when the turns do not end.
+                // Started writes are submitted when this task yields. Each pass through the executor costs several
+                // system calls, so yield only if the loop stays busy.
                 if in_a_row == TURNS_IN_A_ROW {
                     in_a_row = 0;
                     runtime.yield_now().await;
@@ -105,7 +105,7 @@ impl<W: BatchWriter> ShardLoop<W> {
 
     /// Stops gracefully: logs commit positions or a closing mark, and flushes the state machines.
     async fn close(&mut self, runtime: &mut impl Runtime) -> Result<(), Ended> {
-        // Not before the entries that they name.
+        // Commit positions must not be logged before the entries that they refer to.
         let commits = if self.pending.is_none() { self.take_commit_records() } else { Vec::new() };
         let closing = {
             let mut log = self.log.lock();

@@ -1,5 +1,5 @@
-//! A shard that a simulation drives: the real main loop and the real work of the threads, one piece at a time when the simulation calls
-//! for it. Only executor, threads and device are replaced.
+//! A shard driven by a simulation. It runs the real main loop and the real worker code, one step at a time. Only the
+//! executor, the threads and the device are replaced.
 
 use super::acknowledged::Acknowledged;
 use super::full_disk::FullDisk;
@@ -26,13 +26,13 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Pause before a full disk is tried again.
+/// Delay between retries on a full disk.
 pub const AGAIN: Duration = segment_files::FULL_DISK_RETRY;
 
 /// The number of the only shard.
 const SHARD: u16 = 0;
 
-/// Leaves the writes to the simulation.
+/// A batch writer that queues writes for the simulation to perform.
 #[derive(Default)]
 struct SimWriter {
     open: Option<u64>,
@@ -66,13 +66,13 @@ impl BatchWriter for SimWriter {
     }
 
     fn begin(&mut self, write: Write) {
-        assert_eq!(self.open, Some(write.location.segment), "LOG-2: a batch for another segment");
+        assert_eq!(self.open, Some(write.location.segment), "LOG-2: the batch is not for the open segment");
         self.in_flight.begin(write.lsn);
         self.begun.push(write);
     }
 }
 
-/// A thread beside the main loop.
+/// A worker thread of the shard.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Thread {
     /// Applies entries.
@@ -85,24 +85,24 @@ pub enum Thread {
     Maintenance,
     /// Creates replicas.
     Create,
-    /// Works on segment files.
+    /// Manages segment files.
     Files,
 }
 
 impl Thread {
-    /// All that get jobs.
+    /// All threads that receive jobs.
     pub const ALL: [Thread; 6] =
         [Thread::Apply, Thread::Read, Thread::Snapshots, Thread::Maintenance, Thread::Create, Thread::Files];
 }
 
-/// What [`SimShard::work`] did.
+/// The outcome of [`SimShard::work`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Did {
     /// The thread had no job.
     Nothing,
-    /// One job.
+    /// The thread ran one job.
     Work,
-    /// The disk is full: call [`SimShard::again`] after [`AGAIN`], and nothing for this thread before.
+    /// The disk is full. Call [`SimShard::retry_prepare`] after [`RETRY_DELAY`], and do not run this thread until then.
     Full,
 }
 
@@ -123,9 +123,9 @@ pub struct SimShard {
     jobs: Jobs,
     maintainer: Maintainer,
     auditor: Auditor,
-    /// Whether the last segment file had no room.
+    /// Whether the last attempt to prepare a segment hit a full disk.
     files_full: FullDisk,
-    /// Whether the last merge had no room.
+    /// Whether the last compaction hit a full disk.
     merge_full: FullDisk,
     idle: IdleTimer,
 }
@@ -150,10 +150,10 @@ fn channels() -> (Threads, Jobs) {
 }
 
 impl SimShard {
-    /// Starts as storaged does, over this disk.
+    /// Starts a shard on the given disk, as storaged does.
     ///
     /// # Errors
-    /// Why storaged ends.
+    /// Returns the exit reason if storaged would exit.
     pub fn open(inheritance: &mut Inheritance, config: &Config, disk: Disks) -> Result<SimShard, Ended> {
         let board = inheritance.board();
         let store = Store::open(store_options(config))?;
@@ -202,38 +202,38 @@ impl SimShard {
         })
     }
 
-    /// A turn of the main loop. `Ok(true)`: nothing to do until the doorbell rings.
+    /// Runs one iteration of the main loop. Returns `true` if the shard is idle until the doorbell rings.
     ///
     /// # Errors
-    /// Why storaged ends.
+    /// Returns the exit reason if storaged would exit.
     pub fn turn(&mut self) -> Result<bool, Ended> {
         let next = self.main_loop.turn().now_or_never();
-        let next = next.expect("a simulated device opens files at once")?;
+        let next = next.expect("a simulated device opens files immediately")?;
         self.idle.update(&self.shared.log.lock());
         if next == Next::Turn {
             return Ok(false);
         }
         let next = self.main_loop.close_quiet(&mut self.idle).now_or_never();
-        let next = next.expect("a simulated device opens files at once")?;
+        let next = next.expect("a simulated device opens files immediately")?;
         Ok(next == Next::Wait)
     }
 
-    /// The writes that were begun since the last call.
+    /// Returns the writes that were started since the last call.
     pub fn begun(&mut self) -> Vec<Write> {
         std::mem::take(&mut self.main_loop.writer.begun)
     }
 
-    /// Reports the end of a write.
+    /// Reports the completion of a write.
     pub fn ended(&mut self, lsn: u64, result: io::Result<()>) {
         let writer = &mut self.main_loop.writer;
         let took = writer.in_flight.age(lsn);
         writer.written.push_back(Written { lsn, took, result });
     }
 
-    /// Does one job of a thread.
+    /// Runs one job of a worker thread.
     ///
     /// # Errors
-    /// Why storaged ends.
+    /// Returns the exit reason if storaged would exit.
     pub fn work(&mut self, thread: Thread) -> Result<Did, Ended> {
         let shared = &self.shared;
         match thread {
@@ -259,7 +259,7 @@ impl SimShard {
             Thread::Create => match self.jobs.create.try_recv() {
                 Ok(job) => {
                     if !threads::create_one(shared, &job, &mut FullDisk::default())? {
-                        return Err(Ended::broken("the folder of the trees is full"));
+                        return Err(Ended::broken("the disk that holds the state directory is full"));
                     }
                 }
                 Err(_) => return Ok(Did::Nothing),
@@ -276,7 +276,7 @@ impl SimShard {
         Ok(Did::Work)
     }
 
-    /// Whether a thread has jobs.
+    /// Returns whether a thread has queued jobs.
     pub fn has_work(&self, thread: Thread) -> bool {
         match thread {
             Thread::Apply => !self.jobs.apply.is_empty(),
@@ -288,43 +288,43 @@ impl SimShard {
         }
     }
 
-    /// Lets the log try again to make the segment file that had no room.
+    /// Lets the log retry preparing a segment after the disk was full.
     pub fn again(&self) {
         segment_files::retry(&self.shared);
     }
 
-    /// What the flushing thread does at intervals.
+    /// Runs the flush thread's periodic work.
     ///
     /// # Errors
-    /// Why storaged ends.
+    /// Returns the exit reason if storaged would exit.
     pub fn look(&mut self) -> Result<(), Ended> {
         self.maintainer.flush_due(&self.shared)
     }
 
-    /// What the merging thread does at intervals.
+    /// Runs the compaction thread's periodic work.
     ///
     /// # Errors
-    /// Why storaged ends.
+    /// Returns the exit reason if storaged would exit.
     pub fn merge(&mut self) -> Result<(), Ended> {
         maintenance::merge_once(&self.shared, &mut self.merge_full).map(drop)
     }
 
-    /// What the auditing thread does at intervals. Returns whether it has more to do.
+    /// Runs the integrity thread's periodic work, and returns whether more remains.
     ///
     /// # Errors
-    /// Why storaged ends.
+    /// Returns the exit reason if storaged would exit.
     pub fn audit(&mut self) -> Result<bool, Ended> {
         self.auditor.turn(&self.shared.store)
     }
 
-    /// Counts the end on the board if it is the disk's.
+    /// Counts an I/O error on the status page if the disk caused the exit.
     pub fn tell(&self, ended: &Ended) {
         if matches!(ended, Ended::Failed(ExitCode::Io | ExitCode::DiskFault, _)) {
             self.shared.board.add(Gauge::IoErrors, 1);
         }
     }
 
-    /// The state machines.
+    /// Returns the state machines.
     pub fn store(&self) -> &Store {
         &self.shared.store
     }

@@ -1,4 +1,4 @@
-//! Writes batches durably, several at once: over io_uring, or by threads where the system refuses that.
+//! Writes batches durably and concurrently, using io_uring or, where that is unavailable, threads.
 
 pub(super) mod threads;
 pub(super) mod uring;
@@ -10,20 +10,20 @@ use std::io;
 use std::os::fd::AsRawFd;
 use std::time::{Duration, Instant};
 
-/// The most writes in flight at once.
+/// Maximum number of in-flight writes.
 pub const WRITES_MAX: usize = 4;
 
-/// A write that has ended.
+/// A completed write.
 pub struct Written {
-    /// The batch's number.
+    /// The batch's LSN.
     pub lsn: u64,
     /// Duration of the write.
     pub took: Duration,
-    /// `Ok`: the batch is durable.
+    /// The result of the write. On success, the batch is durable.
     pub result: io::Result<()>,
 }
 
-/// Writes in flight, by LSN. They end in any order.
+/// Start times of the in-flight writes, by LSN. Writes may complete in any order.
 #[derive(Default)]
 pub(super) struct InFlight(BTreeMap<u64, Instant>);
 
@@ -40,13 +40,13 @@ impl InFlight {
         self.0.remove(&lsn);
     }
 
-    /// How long a write has been in flight.
+    /// Returns how long a write has been in flight.
     #[cfg(any(test, feature = "simulation"))]
     pub(super) fn age(&self, lsn: u64) -> Duration {
         self.0.get(&lsn).map_or(Duration::ZERO, age)
     }
 
-    /// How long the oldest write has been in flight. Later ones may have ended before it (LIVE-3).
+    /// Returns how long the oldest write has been in flight, even if later writes have completed (LIVE-3).
     pub(super) fn oldest_age(&self) -> Duration {
         self.0.values().next().map_or(Duration::ZERO, age)
     }
@@ -56,38 +56,38 @@ fn age(began: &Instant) -> Duration {
     now().saturating_duration_since(*began)
 }
 
-/// Writes batches durably, up to [`WRITES_MAX`] at once.
+/// Writes batches durably, up to [`WRITES_MAX`] concurrently.
 pub(super) trait BatchWriter {
-    /// Whether another write may be begun.
+    /// Returns whether another write may be started.
     fn has_room(&self) -> bool;
-    /// How long the oldest write has been in flight.
+    /// Returns how long the oldest write has been in flight.
     fn oldest_age(&self) -> Duration;
-    /// Takes a write that has ended.
+    /// Returns the next completed write, if any.
     fn next_written(&mut self) -> Option<Written>;
     /// Opens a segment for writing.
     ///
     /// # Errors
-    /// The disk.
+    /// Returns an error if the file cannot be opened or locked.
     async fn open(&mut self, segment: u64) -> io::Result<()>;
-    /// The path of a segment, for error texts.
+    /// Returns the path of a segment, for error messages.
     fn segment_name(&self, segment: u64) -> String;
-    /// Begins a write into the open segment.
+    /// Starts a write to the open segment.
     ///
     /// # Panics
-    /// Another segment is open.
+    /// Panics if the write's segment is not the open one.
     fn begin(&mut self, write: Write);
 }
 
 /// Locks a segment through the open file description that its writes use (LOG-5).
 fn lock(file: &impl AsRawFd) -> io::Result<()> {
-    // SAFETY: only asks the kernel to lock the description behind a descriptor that `file` owns.
+    // SAFETY: `flock` accesses no memory, and `file` owns the descriptor.
     if unsafe { libc::flock(file.as_raw_fd(), libc::LOCK_EX | libc::LOCK_NB) } != 0 {
         return Err(io::Error::last_os_error());
     }
     Ok(())
 }
 
-/// Makes a write with the faults that are injected.
+/// Performs a write with the injected faults.
 #[cfg(feature = "faults")]
 async fn with_faults(
     write: &Write,
@@ -100,11 +100,11 @@ async fn with_faults(
         sleep(faults.delay).await;
     }
     if faults.tear {
-        // What a device writes at once.
+        // The atomic write unit of a device.
         const BLOCK: usize = 4096;
         let half = write.bytes.len() / 2 / BLOCK * BLOCK;
         if half > 0 {
-            // The process ends either way.
+            // The process is killed regardless of the result.
             let _ = put(&write.bytes[..half]).await;
         }
         kill_self();

@@ -1,4 +1,4 @@
-//! Writes batches by threads, one for each write that may be in flight. Like those over io_uring the writes bypass the page cache.
+//! Writes batches with one thread per in-flight write. As with io_uring, the writes bypass the page cache.
 
 #[cfg(feature = "faults")]
 use super::with_faults;
@@ -17,12 +17,12 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Addresses, offsets and lengths of O_DIRECT writes are multiples of this, which suits every device.
+/// Alignment of the addresses, offsets and lengths of O_DIRECT writes. It is sufficient for every device.
 const ALIGNMENT: usize = 4096;
 /// The largest buffer that a thread keeps after a write.
 const BUFFER_BYTES_KEPT: usize = 1 << 20;
 
-/// Hands batches to threads, which ring the doorbell when they are durable.
+/// Passes batches to writer threads, which ring the doorbell when a batch is durable.
 pub struct Writer {
     disk: StdDisk,
     file: Option<(u64, Arc<File>)>,
@@ -40,10 +40,10 @@ struct Job {
 }
 
 impl Writer {
-    /// Starts the threads; they end when this is dropped.
+    /// Starts the threads, which exit when the writer is dropped.
     ///
     /// # Errors
-    /// The system gives no thread.
+    /// Returns an error if a thread cannot be spawned.
     pub fn new(disk: StdDisk, bell: &Arc<Bell>) -> io::Result<Writer> {
         let (jobs, queue) = unbounded();
         let done = Arc::default();
@@ -87,8 +87,8 @@ impl BatchWriter for Writer {
     }
 
     fn begin(&mut self, write: Write) {
-        let (segment, file) = self.file.as_ref().expect("a segment is open");
-        assert_eq!(*segment, write.location.segment, "LOG-2: a batch for another segment");
+        let (segment, file) = self.file.as_ref().expect("a segment should be open");
+        assert_eq!(*segment, write.location.segment, "LOG-2: the batch is not for the open segment");
         self.in_flight.begin(write.lsn);
         let job = Job {
             file: file.clone(),
@@ -100,7 +100,7 @@ impl BatchWriter for Writer {
     }
 }
 
-/// Opens a segment for durable writes, with O_DIRECT if the file system has it.
+/// Opens a segment for durable writes, with O_DIRECT if the file system supports it.
 fn open(path: &Path) -> io::Result<File> {
     let with = |flags| File::options().write(true).custom_flags(flags).open(path);
     match with(libc::O_DSYNC | libc::O_DIRECT) {
@@ -136,7 +136,8 @@ fn write_all(jobs: &Receiver<Job>, done: &Mutex<VecDeque<Written>>, bell: &Bell)
 struct Buffer(Vec<u8>);
 
 impl Buffer {
-    /// A short write is a fault of the disk: the file has its blocks.
+    /// Writes `bytes` through the aligned buffer. A short write is a disk fault, because the file's blocks are already
+    /// allocated.
     fn put(&mut self, file: &File, bytes: &[u8], offset: u64) -> io::Result<()> {
         let needed = bytes.len() + ALIGNMENT;
         if self.0.len() < needed {
@@ -166,7 +167,7 @@ mod tests {
     use mareedb_ipc::{Role, Waiter};
 
     fn opened(writer: &mut Writer, segment: u64) -> io::Result<()> {
-        writer.open(segment).now_or_never().expect("it waits for nothing")
+        writer.open(segment).now_or_never().expect("opening should complete immediately")
     }
 
     #[test]
@@ -178,7 +179,7 @@ mod tests {
         let mut storage = node.attach(Role::Storage);
         let bell = storage.bell(Waiter::Shard(0));
         let mut writer = Writer::new(disk, &storage.ringer(Waiter::Shard(0))).unwrap();
-        // STO-FAULT: the error keeps its number.
+        // STO-FAULT: the OS error code is preserved.
         let error = opened(&mut writer, 2).unwrap_err();
         assert_eq!(error.raw_os_error(), Some(libc::ENOENT), "{error}");
         opened(&mut writer, 1).unwrap();
@@ -191,7 +192,7 @@ mod tests {
             assert!(writer.has_room());
             writer.begin(Write { lsn, location, bytes });
         }
-        assert!(!writer.has_room(), "no more than there are threads");
+        assert!(!writer.has_room(), "at most one write per thread should be in flight");
         let mut ended = Vec::new();
         while ended.len() < 4 {
             match writer.next_written() {

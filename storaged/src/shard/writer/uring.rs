@@ -28,7 +28,7 @@ pub struct Writer {
 }
 
 impl Writer {
-    /// `wake` gets a message when a write has ended.
+    /// Creates a writer that signals `wake` whenever a write completes.
     pub fn new(disk: StdDisk, wake: Sender<()>) -> Writer {
         Writer {
             disk,
@@ -62,9 +62,9 @@ impl BatchWriter for Writer {
             return Ok(());
         }
         let path = self.disk.path(segment);
-        // For writing only: the executor reads a little of a device's first file to learn whether it can be polled, and on kernels before
-        // 6.12 that works on disks that cannot. Their writes would then go to a ring that is polled without a pause. Files that cannot be
-        // read go to the ring that waits for interrupts.
+        // Open the file write-only. The executor probes whether a device supports polling by reading from its first
+        // file, and before Linux 6.12 the probe succeeds even on disks that do not. Their writes would then go to a
+        // busy-polled ring. Unreadable files use the interrupt-driven ring.
         let file =
             OpenOptions::new().write(true).custom_flags(libc::O_DSYNC).dma_open(&path).await.map_err(system_error)?;
         // LOG-5
@@ -82,8 +82,8 @@ impl BatchWriter for Writer {
     }
 
     fn begin(&mut self, write: Write) {
-        let (segment, file) = self.file.as_ref().expect("a segment is open");
-        assert_eq!(*segment, write.location.segment, "LOG-2: a batch for another segment");
+        let (segment, file) = self.file.as_ref().expect("a segment should be open");
+        assert_eq!(*segment, write.location.segment, "LOG-2: the batch is not for the open segment");
         let (file, done, mut wake) = (file.clone(), self.done.clone(), self.wake.clone());
         #[cfg(feature = "faults")]
         let faults = crate::io::faults::injected(&self.dir);
@@ -96,14 +96,14 @@ impl BatchWriter for Writer {
             #[cfg(not(feature = "faults"))]
             let result = put(&file, &write.bytes, write.location.offset).await;
             done.borrow_mut().push_back(Written { lsn: write.lsn, took: age(&began), result });
-            // Fails if the main loop has ended, or is about to be woken already.
+            // Sending fails only if the main loop has exited or a wake-up is already pending.
             let _ = wake.try_send(());
         })
         .detach();
     }
 }
 
-/// A short write is a fault of the disk: the file has its blocks.
+/// Writes `bytes` through a DMA buffer. A short write is a disk fault, because the file's blocks are already allocated.
 async fn put(file: &DmaFile, bytes: &[u8], offset: u64) -> io::Result<()> {
     let mut buffer = file.alloc_dma_buffer(bytes.len());
     buffer.as_bytes_mut()[..bytes.len()].copy_from_slice(bytes);
@@ -119,16 +119,16 @@ async fn sleep(delay: Duration) {
     glommio::timer::sleep(delay).await;
 }
 
-/// Turns glommio's error back into the system's: glommio keeps the kind and the text, and hides the number by which a fault of the disk is
-/// known (STO-FAULT).
+/// Converts a glommio error back into the OS error. glommio preserves the kind and message, but hides the error code
+/// that identifies a disk fault (STO-FAULT).
 fn system_error(error: GlommioError<()>) -> io::Error {
     let error = io::Error::from(error);
     match errno(&error) {
-        // glommio gives this number for what io_uring has cancelled, as it does when it gets no thread to wait for the disk. So it says
-        // nothing of the disk. The process ends, and its successor takes the write from the ring; if the disk fails, that one meets it.
+        // glommio returns this code for cancelled operations, and io_uring cancels an operation when it cannot spawn a
+        // worker thread. The code therefore does not indicate a disk fault. The process exits and its successor retries
+        // the write from the ring, which exposes any real fault.
         Some(libc::ETIMEDOUT) => io::Error::other(
-            "io_uring has cancelled it, since it can start no thread: the limit of processes is reached (TasksMax of the unit, the \
-             container's pids limit, ulimit -u)",
+            "io_uring cancelled the operation because it cannot start a thread: raise the process limit (the unit's TasksMax, the container's pids limit, ulimit -u)",
         ),
         Some(code) => io::Error::from_raw_os_error(code),
         None => error,
@@ -151,7 +151,7 @@ mod tests {
             (libc::EIO, ExitCode::DiskFault),
             (libc::EROFS, ExitCode::DiskFault),
             (libc::ENOSPC, ExitCode::Io),
-            // Cancelled by io_uring for want of a thread.
+            // io_uring cancelled the operation because it could not spawn a thread.
             (libc::ETIMEDOUT, ExitCode::Io),
         ] {
             let enhanced = GlommioError::EnhancedIoError {
@@ -160,7 +160,7 @@ mod tests {
                 path: Some("segment".into()),
                 fd: Some(7),
             };
-            // Opening a file also reads its properties, and wraps an error of that once more.
+            // Opening a file also reads its metadata, and an error in that step is wrapped twice.
             let twice = GlommioError::EnhancedIoError {
                 source: io::Error::from(GlommioError::<()>::from(io::Error::from_raw_os_error(code))),
                 op: "Opening",

@@ -1,4 +1,4 @@
-//! Tests of starts over copies of a data directory that lack a part, and over those that a crash has left, which lack nothing.
+//! Tests startup from incomplete copies of a data directory, and from the complete directories that a crash leaves.
 
 use super::*;
 use crate::io::SimDisk;
@@ -7,10 +7,10 @@ use crate::log::tests::seeds;
 use std::fs;
 use std::panic::catch_unwind;
 
-/// How many seeds the random test runs.
+/// Number of seeds that the randomized test runs.
 const SEEDS: u64 = 60;
 
-/// A copy of a directory.
+/// Copies a directory recursively into a temporary directory.
 fn copy(from: &Path) -> TempDir {
     fn into(from: &Path, to: &Path) {
         fs::create_dir_all(to).unwrap();
@@ -29,7 +29,7 @@ fn copy(from: &Path) -> TempDir {
     copy
 }
 
-/// Removes the log's files from this segment on.
+/// Removes all segments numbered `from` or higher.
 fn cut(dir: &Path, from: u64) {
     let disk = StdDisk::unlocked(&dir.join("log"));
     for segment in disk.segments().unwrap() {
@@ -39,12 +39,12 @@ fn cut(dir: &Path, from: u64) {
     }
 }
 
-/// As version 0.1 leaves the log.
+/// Removes the `end` file, which version 0.1 does not write.
 fn remove_end_file(dir: &Path) {
     fs::remove_file(dir.join("log").join("end")).unwrap();
 }
 
-/// A start on another machine, whose status board is empty.
+/// Starts a shard with an empty status page, as on another machine.
 fn start(dir: &Path) -> Result<Scene, Ended> {
     let node = NodeInProcess::small("");
     Ok(Scene {
@@ -60,7 +60,7 @@ fn refused(dir: &Path) -> (ExitCode, String) {
     match start(dir) {
         Err(Ended::Failed(exit, why)) => (exit, why),
         Err(other) => panic!("{other:?}"),
-        Ok(_) => panic!("it starts"),
+        Ok(_) => panic!("startup should fail"),
     }
 }
 
@@ -91,7 +91,7 @@ fn a_log_without_its_last_segment_is_damage_and_nothing_is_written_to_it() {
     scene.shard.store().flush(GROUP).unwrap();
     let flushed = copy(scene.dir.path());
     assert!(start(copy(flushed.path()).path()).is_ok());
-    // Then only the state machine shows it, which is ahead.
+    // Without the `end` file, the only evidence is that the state machine is ahead of the log.
     remove_end_file(flushed.path());
     for image in [unflushed, flushed] {
         cut(image.path(), 2);
@@ -107,7 +107,7 @@ fn a_log_without_its_last_segment_is_damage_and_nothing_is_written_to_it() {
     }
 }
 
-/// LOG-10, SM-9: an installation that a crash interrupted is completed, also in a directory of version 0.1.
+/// LOG-10, SM-9: an installation that a crash interrupted is completed, even in a directory written by version 0.1.
 #[test]
 fn a_snapshot_that_the_log_does_not_have_is_not_taken_for_a_missing_end() {
     let scene = Scene::with_log(entries(0..=5));
@@ -119,7 +119,7 @@ fn a_snapshot_that_the_log_does_not_have_is_not_taken_for_a_missing_end() {
     let mut again = start(image.path()).unwrap();
     again.run(&Thread::ALL);
     assert_eq!(again.last(), Some(at(50)));
-    // From here on a missing end is damage.
+    // From now on, a missing end of the log is corruption.
     assert!(!again.shard.store().is_received_snapshot(GROUP).unwrap());
     drop(again);
     assert!(start(copy(image.path()).path()).is_ok());
@@ -128,7 +128,7 @@ fn a_snapshot_that_the_log_does_not_have_is_not_taken_for_a_missing_end() {
     assert_eq!(refused(image.path()).0, ExitCode::LogDamaged);
 }
 
-/// SM-9: a crash may come between the log's record and the tree's.
+/// SM-9: a crash may occur between recording the snapshot in the log and in the tree.
 #[test]
 fn a_snapshot_is_recorded_as_logged_before_the_answer_or_by_the_next_start() {
     let mut scene = Scene::with_log(entries(0..=5));
@@ -171,7 +171,7 @@ fn a_state_that_lacks_what_the_log_has_purged_is_damage() {
             assert!(why.starts_with(state.to_str().unwrap()), "{why}");
         }
     }
-    // While the log has all entries, the state is applied from it again.
+    // If the log still has all entries, the state is rebuilt from it.
     fs::remove_dir_all(whole.path().join("state")).unwrap();
     let mut again = start(whole.path()).unwrap();
     again.apply(1, 9);
@@ -182,7 +182,7 @@ fn a_state_that_lacks_what_the_log_has_purged_is_damage() {
 /// Last entry and digest.
 type Content = (Option<LogPosition>, Option<(u64, String)>);
 
-/// Applies the whole log.
+/// Applies the whole log and returns the resulting content.
 fn content(mut scene: Scene) -> Content {
     scene.run(&Thread::ALL);
     let last = scene.last();
@@ -192,14 +192,14 @@ fn content(mut scene: Scene) -> Content {
     (last, scene.shard.store().digest(GROUP))
 }
 
-/// Copies by outcome.
+/// Number of copies with each outcome.
 #[derive(Default)]
 struct Tally {
     refused: u64,
     started: u64,
 }
 
-/// A random run of a node that a seed gives.
+/// A seeded random run of a node.
 struct RandomRun {
     dice: SimDisk,
     scene: Scene,
@@ -257,11 +257,11 @@ impl RandomRun {
         self
     }
 
-    /// A copy that lacks a part is refused, unless nothing that was acknowledged is missing.
+    /// Checks that an incomplete copy is rejected, unless no acknowledged data is missing.
     fn copies(mut self, tally: &mut Tally) {
         let old = self.dice.random(2) == 0;
         if old {
-            // As from version 0.1: only the state machines, which are flushed for it, show that the newest segment is missing.
+            // Simulate version 0.1, in which only the flushed state machines reveal that the newest segment is missing.
             let last = self.last + 1;
             self.scene.append(last..=last);
             self.scene.apply(u64::MAX, last);
@@ -269,7 +269,7 @@ impl RandomRun {
             self.scene.append(last + 1..=last + 2);
         }
         let image = copy(self.scene.dir.path());
-        let whole = content(start(copy(image.path()).path()).expect("a whole copy"));
+        let whole = content(start(copy(image.path()).path()).expect("a complete copy should start"));
         let state = image.path().join("state");
         match self.dice.random(4) {
             0 => fs::remove_dir_all(&state).unwrap(),
@@ -282,14 +282,14 @@ impl RandomRun {
                 let newest = segments.into_iter().max().unwrap();
                 cut(image.path(), newest - self.dice.random(4).min(newest - 1));
                 if old {
-                    // There may be none yet.
+                    // The file may not exist yet.
                     let _ = fs::remove_file(image.path().join("log").join("end"));
                 }
             }
         }
         match start(image.path()) {
             Ok(scene) => {
-                assert_eq!(content(scene), whole, "LOG-10, SM-10: it lacks something");
+                assert_eq!(content(scene), whole, "LOG-10, SM-10: the shard started with missing data");
                 tally.started += 1;
             }
             Err(Ended::Failed(ExitCode::LogDamaged | ExitCode::StateDamaged, _)) => {
@@ -323,7 +323,7 @@ fn copies_of_what_a_crash_leaves_are_whole_or_refused() {
     assert!(!all || (refused > 20 && started > 4), "{refused}, {started}");
 }
 
-/// LOG-10: as version 0.1 did.
+/// LOG-10: the failpoint reproduces the behaviour of version 0.1.
 #[test]
 fn a_state_ahead_of_its_log_that_is_taken_for_a_snapshot_is_found() {
     let found = (1..=SEEDS).find(|seed| {

@@ -1,4 +1,4 @@
-//! Tests of a shard whose threads work only when the test calls them. The test acts as consensusd.
+//! Tests a shard whose worker threads run only when the test calls them. The test acts as consensusd.
 
 use super::*;
 use crate::io::injected::{FailingSync, FreeBytes};
@@ -44,7 +44,7 @@ impl Consensus {
     }
 }
 
-/// A temporary directory, in memory if the system has one there.
+/// Creates a temporary directory, in memory if possible.
 fn scratch() -> TempDir {
     let memory = Path::new("/dev/shm");
     if memory.is_dir() { TempDir::new_in(memory).unwrap() } else { TempDir::new().unwrap() }
@@ -54,12 +54,12 @@ fn config(dir: &Path) -> Config {
     let mut config = Config::default();
     config.server.data_dir = dir.to_string_lossy().into_owned();
     config.storage.segment_bytes = 1 << 20;
-    // So that reads see what a test changes in files.
+    // Disable the cache, so that reads see a test's changes to the files.
     config.storage.cache_bytes = 0;
     config
 }
 
-/// Blank entries; the second one is a leader's `Lead`.
+/// Returns blank entries, except for a `Lead` command at index 1.
 fn entries(indexes: std::ops::RangeInclusive<u64>) -> Vec<LogEntry> {
     let lead = Command::Lead { node: NodeId(1), cause: Cause::NoLeader, rules: Rules::default() };
     let entry = |index| LogEntry {
@@ -102,7 +102,7 @@ impl Scene {
         }
     }
 
-    /// Drops the shard as after a crash, and starts another one.
+    /// Drops the shard to simulate a crash, and starts a new one.
     fn restart(self) -> Scene {
         let Scene { dir, node, shard, disk, consensus } = self;
         drop(shard);
@@ -110,7 +110,7 @@ impl Scene {
         Scene { dir, node, shard, disk, consensus }
     }
 
-    /// A shard with a replica whose log has these entries.
+    /// Creates a shard with one replica whose log contains `entries`.
     fn with_log(entries: Vec<LogEntry>) -> Scene {
         let mut scene = Scene::new();
         scene.send(&ToStorage::CreateReplica { group: GROUP, replica: ReplicaId(1), range: KeyRange::whole() });
@@ -128,7 +128,7 @@ impl Scene {
         self.send(&ToStorage::Request { request, body });
     }
 
-    /// Turns and writes until there is nothing to do. Only these threads work.
+    /// Runs the main loop, its writes and the given threads until all are idle.
     fn run(&mut self, threads: &[Thread]) {
         self.try_run(threads).unwrap();
     }
@@ -155,7 +155,7 @@ impl Scene {
         }
     }
 
-    /// A new consensusd sends Hello.
+    /// Attaches a new consensusd and sends its `Hello`.
     fn restart_consensus(&mut self) -> u64 {
         self.consensus = Consensus::attach(&self.node);
         let attachment = self.consensus.sender.attachment();
@@ -178,7 +178,7 @@ impl Scene {
     }
 }
 
-/// Sends a snapshot up to this entry to `target`, all but `finish_install`.
+/// Sends a snapshot up to entry `last` to `target`, without calling `finish_install`.
 fn receive(target: &Store, last: u64) -> (RandomId, SnapshotMeta) {
     let dir = scratch();
     let source = Store::open(store_options(&config(dir.path()))).unwrap();
@@ -193,7 +193,7 @@ fn receive(target: &Store, last: u64) -> (RandomId, SnapshotMeta) {
     (install, meta)
 }
 
-/// All threads but the one that applies.
+/// Returns all threads except the apply thread.
 fn all_but_apply() -> Vec<Thread> {
     let mut threads = Thread::ALL.to_vec();
     threads.retain(|thread| *thread != Thread::Apply);
@@ -210,7 +210,7 @@ fn a_new_consensusd_gets_no_state_while_a_snapshot_is_being_installed() {
     let attachment = scene.restart_consensus();
     scene.run(&all_but_apply());
     assert_eq!(scene.recovered(), None, "the log is about to change");
-    // It is installed, and the log does not have its record yet.
+    // The snapshot is installed, but not yet recorded in the log.
     assert_eq!(scene.shard.work(Thread::Apply).unwrap(), Did::Work);
     assert!(!scene.shard.turn().unwrap());
     assert_eq!(scene.recovered(), None);
@@ -225,7 +225,7 @@ fn a_new_consensusd_gets_no_state_while_a_snapshot_is_being_installed() {
             .iter()
             .any(|message| matches!(message, FromStorage::Recovered { attachment: of, .. } if *of == attachment))
     );
-    // What it appends then follows.
+    // The new consensusd's appends follow the snapshot.
     scene.send(&ToStorage::Append { group: GROUP, entries: entries(51..=52) });
     scene.run(&Thread::ALL);
     assert_eq!(scene.shard.log().index.groups[&GROUP].last, Some(at(52)), "RAFT-2");
@@ -242,7 +242,7 @@ fn a_new_consensusd_gets_no_state_while_its_predecessors_entries_are_applied() {
     scene.run(&Thread::ALL);
     let applied = scene.recovered().unwrap().applied.last_applied;
     assert_eq!(applied, Some(at(3)));
-    // The persisted state that it gets later is no newer than that.
+    // The persisted state that consensusd receives later is no newer than the reported applied state.
     scene.shard.store().flush(GROUP).unwrap();
     scene.ask(2, StorageRequest::CurrentSnapshot { group: GROUP });
     scene.run(&Thread::ALL);
@@ -253,7 +253,7 @@ fn a_new_consensusd_gets_no_state_while_its_predecessors_entries_are_applied() {
     assert_eq!(persisted.unwrap().last_applied, applied);
 }
 
-/// RAFT-2: from the request until the log's record is durable.
+/// RAFT-2: the state is unsettled from the install request until its log record is durable.
 #[test]
 fn nothing_is_settled_while_an_installation_is_under_way() {
     let mut scene = Scene::with_log(entries(0..=2));
@@ -263,26 +263,27 @@ fn nothing_is_settled_while_an_installation_is_under_way() {
     let main_loop = &mut scene.shard.main_loop;
     assert!(main_loop.is_settled(u64::MAX));
     main_loop.applies_sent += 1;
-    assert!(!main_loop.is_settled(u64::MAX), "the thread has it");
+    assert!(!main_loop.is_settled(u64::MAX), "the apply thread has the request");
     main_loop.reports.lock().applies_done += 1;
     main_loop.reports.lock().installed.push(installed());
-    assert!(!main_loop.is_settled(u64::MAX), "the thread has reported");
+    assert!(!main_loop.is_settled(u64::MAX), "the apply thread's report is unprocessed");
     main_loop.reports.lock().installed.clear();
     main_loop.internal.push_back(InternalRecord::Installed(installed()));
-    assert!(!main_loop.is_settled(u64::MAX), "it is to be logged");
+    assert!(!main_loop.is_settled(u64::MAX), "the record is waiting to be logged");
     main_loop.internal.clear();
     let mut pending = Pending::default();
     pending.steps.push((None, durable()));
     main_loop.pending = Some(pending);
-    assert!(!main_loop.is_settled(u64::MAX), "it waits for a segment");
+    assert!(!main_loop.is_settled(u64::MAX), "the record is waiting for a segment");
     main_loop.pending = None;
     let (end, lsn, what) = (None, 7, durable());
     main_loop.queue.push_back(Step { end, lsn, what });
-    assert!(!main_loop.is_settled(6), "it is being written");
+    assert!(!main_loop.is_settled(6), "the record is being written");
     assert!(main_loop.is_settled(7));
 }
 
-/// RAFT-2: after an answer that nothing was installed, consensusd would rely on a log that ends with the old state.
+/// RAFT-2: if the shard responded that nothing was installed, consensusd would rely on a log that ends with the old
+/// state.
 #[test]
 fn an_installation_with_an_unknown_result_is_answered_by_the_next_shard() {
     let mut scene = Scene::with_log(entries(0..=5));
@@ -290,7 +291,7 @@ fn an_installation_with_an_unknown_result_is_answered_by_the_next_shard() {
     let finish = || StorageRequest::FinishInstall { group: GROUP, install, meta: meta.clone() };
     scene.ask(1, finish());
     scene.run(&all_but_apply());
-    // No fault of the disk, which would end the process by itself.
+    // Use an error that is not a disk fault, because a fault would exit the process anyway.
     let failing = FailingSync::with(libc::ENOMEM);
     match scene.shard.work(Thread::Apply) {
         Err(Ended::Failed(ExitCode::Io, why)) => assert!(why.contains("state"), "{why}"),
@@ -306,7 +307,7 @@ fn an_installation_with_an_unknown_result_is_answered_by_the_next_shard() {
     assert_eq!(log.index.groups[&GROUP].last, Some(at(50)));
 }
 
-/// An error as the answer would end the group, again and again.
+/// An error response would stop the group repeatedly.
 #[test]
 fn a_snapshot_is_built_when_the_disk_has_room_for_it() {
     let mut scene = Scene::with_log(entries(0..=5));
@@ -327,8 +328,8 @@ fn a_snapshot_is_built_when_the_disk_has_room_for_it() {
     }
 }
 
-/// Outcomes that do not fit into one answer are found again through their entries. So consensusd may not purge an entry whose outcome it
-/// still waits for, though it is persisted.
+/// Outcomes that do not fit into one response are looked up later through their entries. consensusd therefore must not
+/// purge an entry whose outcome it still awaits, even if the entry is persisted.
 #[test]
 fn a_purged_entry_has_no_outcome_any_more() {
     const LAST: u64 = 9;
@@ -347,7 +348,7 @@ fn a_purged_entry_has_no_outcome_any_more() {
     let open = Command::OpenSession { session, node: NodeId(1) };
     let put = Op::Put { key: key.clone(), value: vec![7_u8; 60 << 10].into() };
     let mut log = vec![normal(0, &open), normal(1, &write(1, put))];
-    // Together they are larger than any message in this ring.
+    // Together, the outcomes exceed the ring's maximum message size.
     for index in 2..=LAST {
         let key = key.clone();
         log.push(normal(index, &write(index, Op::Get { key })));
@@ -372,13 +373,13 @@ fn a_purged_entry_has_no_outcome_any_more() {
     let first = answered(&scene, 1);
     let next = first.len() as u64;
     assert_eq!(first, (0..next).collect::<Vec<_>>());
-    assert!(next < LAST, "the last ones are not in the answer");
-    // Those that were answered are purged.
+    assert!(next < LAST, "the response should omit the last outcomes");
+    // Purge the entries whose outcomes were returned.
     scene.send(&purge(next - 1));
     scene.ask(3, apply(next));
     scene.run(&Thread::ALL);
     assert_eq!(answered(&scene, 3).first(), Some(&next));
-    // One more is purged.
+    // Purge one more entry.
     scene.send(&purge(next));
     scene.ask(4, apply(next));
     scene.run(&Thread::ALL);
@@ -402,7 +403,7 @@ fn a_replica_is_created_by_a_thread_and_later_messages_wait_for_it() {
     assert!(scene.shard.has_work(Thread::Create));
     assert_eq!(scene.shard.store().replicas(), []);
     assert!(scene.shard.log().index.groups.is_empty());
-    // If that takes long, the disk is shown as stalled (LIVE-3).
+    // If creation takes too long, the disk is reported as stalled (LIVE-3).
     scene.shard.main_loop.config.storage.stall_limit_ms = 1;
     std::thread::sleep(Duration::from_millis(5));
     scene.run(&threads);
@@ -428,7 +429,7 @@ fn damage_that_a_reader_meets_ends_the_shard() {
         let bytes = std::fs::read(&path).unwrap();
         std::fs::write(&path, vec![0x55; bytes.len()]).unwrap();
     }
-    // The read returns an error, and nothing else.
+    // The read itself only returns an error.
     let store = scene.shard.store();
     let (snapshot, _) = store.open_snapshot(GROUP).unwrap();
     let read = store.read_snapshot(snapshot, &[], 1 << 20);

@@ -3,39 +3,39 @@
 use mareedb_ipc::wire::GroupId;
 use std::io;
 
-/// Why a call of the store failed.
+/// An error from a store operation.
 #[derive(Debug, thiserror::Error)]
 pub enum StoreError {
-    /// The disk failed.
-    #[error("disk: {0}")]
+    /// Disk I/O failed.
+    #[error("disk I/O error: {0}")]
     Io(io::Error),
-    /// Files hold what was never written.
+    /// Stored data is corrupt or missing.
     #[error("damaged: {0}")]
     Damaged(String),
-    /// A newer version wrote it.
+    /// The data was written by a newer version.
     #[error("written by a newer version: {0}")]
     Newer(String),
-    /// A change was made, but it is unknown whether it is durable: nothing may rest on it, or on its absence, before the store is opened
-    /// anew.
-    #[error("disk: nobody knows what is durable after: {0}")]
+    /// A change was made, but it is unknown whether it is durable. Callers must not rely on either outcome until the
+    /// store is reopened.
+    #[error("a disk error left the durable state unknown: {0}")]
     Unsettled(String),
-    /// The replica is in quarantine, for this reason.
-    #[error("this node's copy is in quarantine: {0}")]
+    /// The replica is in quarantine for the given reason.
+    #[error("this node's replica is in quarantine: {0}")]
     Quarantined(String),
     /// The group has no replica on this node.
-    #[error("{0} has no replica here")]
+    #[error("{0} has no replica on this node")]
     NoReplica(GroupId),
-    /// Entries do not follow the last applied one.
-    #[error("SM-3: {group}: entry {found} came, entry {expected} is due")]
+    /// The entries do not directly follow the last applied entry.
+    #[error("SM-3: {group}: expected entry {expected}, got entry {found}")]
     Hole {
-        /// Their group.
+        /// The group that the entries belong to.
         group: GroupId,
-        /// The next index.
+        /// The next index to apply.
         expected: u64,
-        /// The index that came.
+        /// The index that was received.
         found: u64,
     },
-    /// The call is not possible, for this reason.
+    /// The operation was rejected for the given reason.
     #[error("{0}")]
     Refused(String),
 }

@@ -1,4 +1,5 @@
-//! Failpoints of watches and leases. A test of this crate plants one for its thread, the simulation by its world; in the server they are off.
+//! Failpoints for watches and leases. Unit tests enable one per thread, and the simulation enables them through its
+//! world. They are disabled in the server.
 
 pub(super) use mareedb_ipc::world::Failpoint;
 #[cfg(not(test))]

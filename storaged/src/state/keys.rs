@@ -1,52 +1,53 @@
-//! Encodes the keys of a replica's tree. The first byte is the keyspace:
+//! Encodes the keys of a replica's tree. The first byte selects the keyspace:
 //!
 //! | byte | key | value |
 //! |---|---|---|
 //! | `d` | user key | current version |
-//! | `h` | escaped user key, inverted revision, revision at which it was superseded | an older version |
-//! | `h` | escaped user key, inverted revision | one that is large or from level 0, or the deletion after it |
-//! | `g` | revision at which it was superseded, its `h` key | garbage, by when it may be removed: nothing, or that it is large |
+//! | `h` | escaped user key, inverted revision, superseding revision | old version |
+//! | `h` | escaped user key, inverted revision | old version (large or from format level 0), or its deletion |
+//! | `g` | superseding revision, `h` key | garbage index: empty, or a marker for a large version |
 //! | `c` | last revision, number | [changes](super::read::changes) of a batch |
-//! | `a` | as `h`, always with the revision at which it was superseded | an older version of a [retained](super::apply::retained_prefixes) prefix |
-//! | `b` | that prefix's id, revision, user key | a change there |
-//! | `l` | lease | its TTL and end |
-//! | `k` | lease, user key | nothing: the key has this lease |
-//! | `x` | expiry clock, 0 and a user key or 1 and a lease | nothing: what to look at when |
-//! | `f` | | the oldest revision that this replica can read, if its state came without old versions |
-//! | `i` | idempotency key | fingerprint, time, first outcome |
-//! | `e` | logged time, idempotency key | nothing: what expires when |
-//! | `o` | session | its node, low-water mark, last use |
+//! | `a` | as the first `h` form | old version under a [retained](super::apply::retained_prefixes) prefix |
+//! | `b` | retained prefix id, revision, user key | change under that prefix |
+//! | `l` | lease | TTL and deadline |
+//! | `k` | lease, user key | empty (lease index) |
+//! | `x` | expiry clock time, then 0 and a user key or 1 and a lease | empty (expiry index) |
+//! | `f` | | oldest revision readable on this replica, if its state was received without history |
+//! | `i` | idempotency key | fingerprint, time, original outcome |
+//! | `e` | logged time, idempotency key | expiry index for `i`: empty, or the time until which a signature is valid |
+//! | `o` | session | node, low-water mark, last use |
 //! | `r` | session, request number | outcome |
-//! | `v` | revision | an election |
-//! | `s` | `-state` | the state record |
-//! | `t` | 0, number of a tile | up to 256 leaves of the chain |
-//! | `t` | level, number | the root of 256^level leaves |
-//! | `L` | | only in a snapshot above level 0, as its first pair: the level |
+//! | `v` | revision | election |
+//! | `s` | `-state` | state record |
+//! | `t` | 0, tile number | up to 256 leaves of the chain |
+//! | `t` | level, number | root of 256^level leaves |
+//! | `L` | | format level, if above 0; appears only as the first pair of a snapshot |
 //!
-//! Escaping keeps the order of user keys and makes them prefix-free: 0x00 becomes 0x00 0xFF, the end is 0x00 0x01.
+//! Escaping preserves the order of user keys and makes them prefix-free: 0x00 becomes 0x00 0xFF, and the terminator is
+//! 0x00 0x01.
 
 use mareedb_config::bounds;
 use mareedb_ipc::wire::{RandomId, Revision};
 
-/// Bytes of the longest user key under any settings: escaping at most doubles it, and the engine takes no longer one.
+/// Maximum length of a user key under any settings. Escaping can double it, and the result must fit the engine's limit.
 pub(super) const KEY_BYTES_MAX: usize = bounds::KEY_BYTES_MAX;
-/// Bytes of the longest bound of a range: the first key after the longest one.
+/// Maximum length of a range bound, which is that of the longest key's successor.
 pub(super) const BOUND_BYTES_MAX: usize = KEY_BYTES_MAX + 1;
-/// Bytes that a key in the tree takes beside the escaped user key: two keyspaces, two revisions, the end of the key.
+/// Overhead of a tree key beyond the escaped user key: two keyspace bytes, two revisions and the terminator.
 pub(super) const EXTRA_BYTES: usize = 2 + 2 * 8 + 2;
 
 /// Key of the state record.
 pub(super) const STATE_RECORD: &[u8] = b"s-state";
 /// Key of the oldest revision that can be read after a sealed snapshot.
 pub(super) const FLOOR: &[u8] = b"f";
-/// Key of a snapshot's first pair, before all that are in a tree.
+/// Key of the format level, which is the first pair of a snapshot. It sorts before all tree keys.
 pub(super) const LEVEL: &[u8] = b"L";
 
 pub(super) fn current(key: &[u8]) -> Vec<u8> {
     joined(b'd', key, &[])
 }
 
-/// A key of a keyspace, with one allocation.
+/// Builds a key in a keyspace with a single allocation.
 fn joined(space: u8, first: &[u8], second: &[u8]) -> Vec<u8> {
     let mut out = Vec::with_capacity(1 + first.len() + second.len());
     out.push(space);
@@ -56,7 +57,7 @@ fn joined(space: u8, first: &[u8], second: &[u8]) -> Vec<u8> {
 }
 
 fn escaped(key: &[u8]) -> Vec<u8> {
-    // With room for the end and two revisions.
+    // Reserve capacity for the terminator and two revisions.
     let mut out = Vec::with_capacity(1 + key.len() + 2 + 16);
     out.push(b'h');
     for (at, part) in key.split(|byte| *byte == 0).enumerate() {
@@ -68,77 +69,77 @@ fn escaped(key: &[u8]) -> Vec<u8> {
     out
 }
 
-/// Prefix of a user key's history, newest version first.
+/// Returns the prefix of a user key's history, in which the newest version sorts first.
 pub(super) fn history_of(key: &[u8]) -> Vec<u8> {
     let mut out = escaped(key);
     out.extend_from_slice(&[0, 1]);
     out
 }
 
-/// The history key of a version that has a garbage pair.
+/// Returns the history key of a version that has a garbage pair.
 pub(super) fn history(key: &[u8], revision: Revision) -> Vec<u8> {
     let mut out = history_of(key);
     out.extend_from_slice(&(!revision.0).to_be_bytes());
     out
 }
 
-/// The history key of a version that has none: it says itself when it was superseded.
+/// Returns the history key of a version without a garbage pair. The key includes the superseding revision `at`.
 pub(super) fn superseded(key: &[u8], revision: Revision, at: Revision) -> Vec<u8> {
     let mut out = history(key, revision);
     out.extend_from_slice(&at.0.to_be_bytes());
     out
 }
 
-/// The lower bound of the history keys of a user key and all later ones.
+/// Returns the lower bound of the history keys of `key` and all later user keys.
 pub(super) fn history_from(key: &[u8]) -> Vec<u8> {
     escaped(key)
 }
 
-/// What a history key says of its version.
+/// A decoded history key.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Older {
     pub(super) key: Vec<u8>,
     pub(super) revision: Revision,
-    /// `None`: a garbage pair says it.
+    /// The superseding revision, or `None` if a garbage pair records it instead.
     pub(super) superseded: Option<Revision>,
 }
 
-/// The revision at which a version was superseded, if `bytes` are a history key that says so.
+/// Returns the superseding revision, if `bytes` is a history key that includes one.
 pub(super) fn superseded_at(bytes: &[u8]) -> Option<Revision> {
     end_of(bytes.strip_prefix(b"h")?)
 }
 
-/// [`superseded_at`] of a key without its keyspace.
+/// Like [`superseded_at`], for a key without its keyspace byte.
 fn end_of(bytes: &[u8]) -> Option<Revision> {
     let (rest, at) = bytes.split_last_chunk::<8>()?;
     let (key, _) = rest.split_last_chunk::<8>()?;
-    // In the other kind of key these two bytes are a part of the user key, where no 0x01 follows a 0x00.
+    // In the shorter key form these two bytes belong to the escaped user key, where 0x01 never follows 0x00.
     key.ends_with(&[0, 1]).then(|| Revision(u64::from_be_bytes(*at)))
 }
 
-/// `None`: it is no history key.
+/// Decodes an `h` key, or returns `None` if it is invalid.
 pub(super) fn parse_history(bytes: &[u8]) -> Option<Older> {
     Past::Recent.parse(bytes)
 }
 
-/// Where older versions are looked for.
+/// A keyspace that stores old versions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
 pub(super) enum Past {
-    /// Those of all keys, for `storage.history_ms`.
+    /// The history of all keys, retained for `storage.history_ms`.
     Recent = b'h',
-    /// Those of retained prefixes.
+    /// The history of retained prefixes.
     Retained = b'a',
 }
 
 impl Past {
-    /// A history key, or a bound, in this keyspace.
+    /// Moves a history key or bound into this keyspace.
     pub(super) fn key(self, mut history: Vec<u8>) -> Vec<u8> {
         history[0] = self as u8;
         history
     }
 
-    /// `None`: it is no key of this keyspace.
+    /// Decodes a history key, or returns `None` if it is not a valid key of this keyspace.
     pub(super) fn parse(self, bytes: &[u8]) -> Option<Older> {
         parse_older(bytes.strip_prefix(&[self as u8])?)
     }
@@ -163,35 +164,35 @@ pub(super) fn garbage(superseded: Revision, history: &[u8]) -> Vec<u8> {
     joined(b'g', &superseded.0.to_be_bytes(), history)
 }
 
-/// The revision at which a version was superseded, and its history key.
+/// Decodes a garbage key into the superseding revision and the version's history key.
 pub(super) fn parse_garbage(bytes: &[u8]) -> Option<(Revision, &[u8])> {
     let (revision, history) = bytes.strip_prefix(b"g")?.split_first_chunk::<8>()?;
     Some((Revision(u64::from_be_bytes(*revision)), history))
 }
 
-/// The key of some changes, the last of which has this revision. `number` tells apart those of a batch.
+/// Returns the key of a change list that ends at revision `last`. `number` distinguishes the lists of one batch.
 pub(super) fn changes(last: Revision, number: u32) -> Vec<u8> {
     joined(b'c', &last.0.to_be_bytes(), &number.to_be_bytes())
 }
 
-/// The last revision of some changes; `None`: it is no key of changes.
+/// Returns the last revision of a change list, or `None` if `bytes` is not a `c` key.
 pub(super) fn parse_changes(bytes: &[u8]) -> Option<Revision> {
     let (last, number) = bytes.strip_prefix(b"c")?.split_first_chunk::<8>()?;
     (number.len() == 4).then(|| Revision(u64::from_be_bytes(*last)))
 }
 
-/// The key of a change under the retained prefix with this id.
+/// Returns the key of a change under the retained prefix `id`.
 pub(super) fn retained_change(id: Revision, revision: Revision, key: &[u8]) -> Vec<u8> {
     joined(b'b', [id.0, revision.0].map(u64::to_be_bytes).as_flattened(), key)
 }
 
-/// Its revision and user key; `None`: the key is invalid.
+/// Decodes a `b` key into its revision and user key, or returns `None` if it is invalid.
 pub(super) fn parse_retained_change(bytes: &[u8]) -> Option<(Revision, &[u8])> {
     let (revision, key) = bytes.strip_prefix(b"b")?.get(8..)?.split_first_chunk::<8>()?;
     is_user_key(key).then(|| (Revision(u64::from_be_bytes(*revision)), key))
 }
 
-/// Whether a client can have written this key.
+/// Returns whether `key` has a valid length for a user key.
 pub(super) fn is_user_key(key: &[u8]) -> bool {
     (1..=KEY_BYTES_MAX).contains(&key.len())
 }
@@ -204,24 +205,24 @@ pub(super) fn parse_lease(bytes: &[u8]) -> Option<u64> {
     Some(u64::from_be_bytes(bytes.strip_prefix(b"l")?.try_into().ok()?))
 }
 
-/// Says that a user key has a lease.
+/// Returns the index key that attaches a user key to a lease.
 pub(super) fn leased(lease: u64, key: &[u8]) -> Vec<u8> {
     joined(b'k', &lease.to_be_bytes(), key)
 }
 
-/// The user key that has a lease; `None`: the key is invalid.
+/// Extracts the user key from a `k` key, or returns `None` if it is invalid.
 pub(super) fn parse_leased(bytes: &[u8]) -> Option<&[u8]> {
     bytes.strip_prefix(b"k")?.get(8..).filter(|key| is_user_key(key))
 }
 
-/// What is looked at when its time has come.
+/// The target of a scheduled expiry check.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Due<'a> {
     Key(&'a [u8]),
     Lease(u64),
 }
 
-/// The lower bound of all that is due at this time or later.
+/// Returns the lower bound of the `x` keys that are due at `at_ms` or later.
 pub(super) fn due_from(at_ms: u64) -> Vec<u8> {
     joined(b'x', &at_ms.to_be_bytes(), &[])
 }
@@ -273,25 +274,25 @@ pub(super) fn election(at: Revision) -> Vec<u8> {
     joined(b'v', &at.0.to_be_bytes(), &[])
 }
 
-/// The revision of an election; `None`: the key is invalid.
+/// Extracts the revision from an election key, or returns `None` if it is invalid.
 pub(super) fn parse_election(bytes: &[u8]) -> Option<Revision> {
     let at = bytes.strip_prefix(b"v")?;
     Some(Revision(u64::from_be_bytes(at.try_into().ok()?)))
 }
 
-/// The key of a tile of leaves (level 0), or of one hash above.
+/// Returns the key of a tile of leaves (level 0), or of a single hash at a higher level.
 pub(super) fn tile(level: u32, number: u64) -> Vec<u8> {
     let level = u8::try_from(level).expect("a chain has eight levels at most");
     joined(b't', &[level], &number.to_be_bytes())
 }
 
-/// Level and number; `None`: the key is invalid.
+/// Decodes a `t` key into its level and number, or returns `None` if it is invalid.
 pub(super) fn parse_tile(bytes: &[u8]) -> Option<(u32, u64)> {
     let (level, number) = bytes.strip_prefix(b"t")?.split_first()?;
     Some(((*level).into(), u64::from_be_bytes(number.try_into().ok()?)))
 }
 
-/// The session and request number of an outcome's key; `None`: it is invalid.
+/// Decodes an outcome key into its session and request number, or returns `None` if it is invalid.
 pub(super) fn parse_result(bytes: &[u8]) -> Option<(RandomId, u64)> {
     let (session, sequence) = bytes.strip_prefix(b"r")?.split_first_chunk::<16>()?;
     Some((RandomId(u128::from_be_bytes(*session)), u64::from_be_bytes(sequence.try_into().ok()?)))
@@ -318,7 +319,7 @@ mod tests {
                 prop_assert_eq!(parse_history(&ha), Some(older));
                 prop_assert!(history_from(&a) <= ha && history(&a, Revision(x)) <= ha);
                 for hb in both(&b, Revision(y)) {
-                    // A version has one of the two.
+                    // A version uses only one of the two key forms, so their relative order does not matter.
                     prop_assert!(expected.is_eq() || ha.cmp(&hb) == expected);
                     prop_assert!(b >= a || hb < history_from(&a));
                 }

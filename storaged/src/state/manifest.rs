@@ -1,7 +1,7 @@
-//! The manifest, which names the tree of each replica: one small file, replaced as a whole.
+//! The manifest, a small, atomically replaced file that maps each replica to its tree.
 //!
-//! Format: magic `MAREEMAN`, version u32, length u32, CRC-32C u32 (all little-endian), then the postcard of [`Manifest`]. Version 2 has
-//! the standing of each replica behind that; it is written only where there is a chain.
+//! Format: magic `MAREEMAN`, version u32, length u32, CRC-32C u32 (all little-endian), then the postcard encoding of
+//! [`Manifest`]. Version 2 appends the integrity status of each replica, and is written only if there is a chain.
 
 use super::error::StoreError;
 use crate::disk_error;
@@ -24,7 +24,7 @@ const HEADER_BYTES: usize = 20;
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Manifest {
     pub(super) replicas: Vec<ListedReplica>,
-    /// The number of the next tree. Numbers are never used again.
+    /// The number of the next tree. Numbers are never reused.
     pub(super) next_tree: u64,
 }
 
@@ -40,10 +40,11 @@ pub(super) struct ListedReplica {
 }
 
 impl Manifest {
-    /// Reads the manifest. A new directory gets an empty one, before there is a tree.
+    /// Reads the manifest. In a new directory, it writes an empty one before any tree exists.
     ///
     /// # Errors
-    /// Damage; a missing manifest beside trees is that, too: they would pass for leftovers (SM-2).
+    /// Returns an error if the manifest is damaged. A missing manifest counts as damage if trees exist, because they
+    /// would be mistaken for leftovers (SM-2).
     pub(super) fn load(dir: &Path) -> Result<Manifest, StoreError> {
         let path = dir.join("manifest");
         let damaged = |what: &str| StoreError::Damaged(format!("{} {what}", path.display()));
@@ -51,15 +52,15 @@ impl Manifest {
             Ok(bytes) => match Self::parse(&bytes) {
                 Some((_, Some(manifest))) => Ok(manifest),
                 Some((version, _)) if version > VERSION_WITH_STANDINGS => Err(StoreError::Newer(format!(
-                    "{} has version {version}, this one knows {VERSION_WITH_STANDINGS}",
+                    "{} has format version {version}, but this release supports up to {VERSION_WITH_STANDINGS}",
                     path.display()
                 ))),
-                _ => Err(damaged("is no manifest")),
+                _ => Err(damaged("is not a valid manifest")),
             },
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => {
                 for entry in std::fs::read_dir(dir)? {
                     if entry?.file_name().to_string_lossy().starts_with("tree-") {
-                        return Err(damaged("is missing, and there are trees"));
+                        return Err(damaged("is missing, but tree directories exist"));
                     }
                 }
                 let empty = Manifest::default();
@@ -70,10 +71,11 @@ impl Manifest {
         }
     }
 
-    /// The version, and the content where that is known. `None`: no manifest, or a damaged one.
+    /// Returns the format version, and the content if that version is supported. Returns `None` if `bytes` is not a
+    /// valid manifest.
     fn parse(bytes: &[u8]) -> Option<(u32, Option<Manifest>)> {
         let (head, body) = bytes.split_at_checked(HEADER_BYTES)?;
-        let word = |at: usize| u32::from_le_bytes(head[at..at + 4].try_into().expect("four bytes"));
+        let word = |at: usize| u32::from_le_bytes(head[at..at + 4].try_into().expect("the slice has 4 bytes"));
         let (version, body_bytes, checksum) = (word(8), word(12), word(16));
         if &head[..8] != MAGIC || body_bytes as usize != body.len() || checksum != crc32c::crc32c(body) {
             return None;
@@ -92,7 +94,7 @@ impl Manifest {
             }
             _ => return Some((version, None)),
         };
-        // One replica a group, each with its own tree, and no tree whose number is still to be used.
+        // Each group must have one replica, each replica its own tree, and each tree an already allocated number.
         let groups: BTreeSet<_> = manifest.replicas.iter().map(|listed| listed.group).collect();
         let trees: BTreeSet<_> = manifest.replicas.iter().map(|listed| listed.tree).collect();
         let whole = groups.len() == manifest.replicas.len()
@@ -101,14 +103,14 @@ impl Manifest {
         whole.then_some((version, Some(manifest)))
     }
 
-    /// Takes the number of a new tree.
+    /// Allocates the number of a new tree.
     ///
     /// # Errors
-    /// No number is left.
+    /// Returns an error if the numbers are exhausted.
     pub(super) fn take_number(&mut self) -> Result<u64, StoreError> {
         let number = self.next_tree;
         let next = number.checked_add(1);
-        self.next_tree = next.ok_or_else(|| StoreError::Damaged("no number is left for a tree".into()))?;
+        self.next_tree = next.ok_or_else(|| StoreError::Damaged("tree numbers are exhausted".into()))?;
         Ok(number)
     }
 
@@ -130,7 +132,7 @@ impl Manifest {
         file.write_all(&body)?;
         file.sync_all()?;
         std::fs::rename(&new, dir.join("manifest"))?;
-        // The new one is read from here on, but a crash may bring the old one back.
+        // The new manifest is now visible, but a crash before this sync could bring back the old one.
         sync_dir(dir).map_err(|error| {
             disk_error::record_fault(&error);
             StoreError::Unsettled(format!("{}: {error}", dir.display()))
@@ -157,7 +159,7 @@ mod tests {
         }
     }
 
-    /// As every version since 5eb6252 writes and reads it.
+    /// Every version since commit 5eb6252 reads and writes these bytes.
     #[test]
     fn it_has_the_bytes_that_it_always_had() {
         let dir = tempfile::tempdir().unwrap();

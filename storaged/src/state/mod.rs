@@ -1,11 +1,22 @@
-//! The state machine store: MVCC over one ordered tree a replica, with sessions, so that each command takes effect once.
+//! The state machine store: MVCC over one ordered tree per replica, with sessions that make each command take effect
+//! once.
 //!
-//! Invariants (docs/formats/state.md): SM-1 readers see whole batches; SM-2 a listed tree is there or it is damage; SM-3
-//! entries are applied in order; SM-4 one counter numbers batches and files; SM-5 the data's bytes are counted with each change;
-//! SM-6 collecting old versions does not show; SM-7 a snapshot is installed by one manifest record; SM-9 a snapshot that the
-//! log may not have yet is recognised; SM-13 a file of large values goes when nothing refers to it; DET-1 the digest depends on
-//! the applied entries alone; ONCE-1; TL-1 so does the chain; TL-4 a replica in quarantine serves nothing.
-//! Non-goals: no clock and no randomness beyond the ids of snapshots; what is not flushed is durable in the raft log only.
+//! Invariants (docs/formats/state.md):
+//! - SM-1: readers see only whole batches.
+//! - SM-2: a tree that the manifest lists must exist; a missing one is damage.
+//! - SM-3: entries are applied in order.
+//! - SM-4: batches and file lists share one sequence counter.
+//! - SM-5: the data size is updated with every change.
+//! - SM-6: garbage collection of old versions is invisible to reads.
+//! - SM-7: a snapshot is installed by a single manifest update.
+//! - SM-9: a snapshot that the log may not have recorded yet is recognised.
+//! - SM-13: a value file is removed only when nothing refers to it.
+//! - DET-1, TL-1: the digest and the chain depend only on the applied entries.
+//! - ONCE-1: a retried write takes effect once.
+//! - TL-4: a replica in quarantine serves nothing.
+//!
+//! Applying entries uses no clock, and randomness is used only for snapshot ids. Unflushed state is durable only in the
+//! Raft log.
 
 mod apply;
 mod chain;

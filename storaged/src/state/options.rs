@@ -3,17 +3,17 @@
 use mareedb_ipc::wire::lasting::command::Rules;
 use std::path::PathBuf;
 
-/// How a store is opened.
+/// Options for opening a store.
 #[derive(Clone, Debug)]
 pub struct StoreOptions {
-    /// Directory of manifest and trees.
+    /// The directory that contains the manifest and the trees.
     pub dir: PathBuf,
-    /// Bytes of the block cache, for all trees.
+    /// Size of the block cache, which all trees share.
     pub cache_bytes: u64,
-    /// Applied bytes that may be missing in tree files.
+    /// Maximum size of the data that is applied but not yet flushed.
     pub unflushed_bytes_max: u64,
-    /// Bytes of leaves that each chain keeps.
+    /// Size of the leaves that each chain retains.
     pub proofs_bytes: u64,
-    /// Settings that outcomes depend on until a leader has logged them: the same on all nodes.
+    /// The settings that determine outcomes until a leader has logged its own. They must be equal on all nodes.
     pub first_rules: Rules,
 }

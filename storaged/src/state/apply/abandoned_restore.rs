@@ -1,4 +1,5 @@
-//! Removes what an abandoned restore has left, so that the next restore starts from an empty group. This exists from level 4 on.
+//! Removes the records of an abandoned restore, so that the next restore starts from an empty group. Requires format
+//! level 4.
 
 use super::batch::Batch;
 use super::{dedup, expiry, write};
@@ -6,30 +7,30 @@ use crate::state::error::StoreError;
 use crate::state::tree::after_prefix;
 use bytes::Bytes;
 
-/// The most pairs of one keyspace that an entry removes, and the bytes after which it stops.
+/// Limits on the number of pairs and bytes that one log entry removes from a keyspace.
 const PAIRS_MAX: usize = if cfg!(test) { 2 } else { 16_384 };
 const BYTES_MAX: usize = 16 << 20;
 
-/// Removes the next records. Clears `has_abandoned_restore` when none is left.
+/// Removes the next chunk of records, and clears `has_abandoned_restore` once none are left.
 pub(super) fn remove_some(batch: &mut Batch) -> Result<(), StoreError> {
     let state = &mut batch.state;
     // WATCH-5: the removals are not recorded as changes, so readers of earlier revisions have to start again.
     (state.oldest, state.extension.changes_since) = (state.clock, state.clock);
     state.extension.retained.clear();
-    // Keys go before their leases, so that the state is valid if this restore is abandoned, too.
+    // Keys are removed before their leases, so that the state stays valid if this restore is abandoned too.
     let is_empty = remove_from(batch, b"d", |batch, key, raw| write::erase(batch, &key[1..], raw))?
         && remove_from(batch, b"l", expiry::erase_lease)?
         // In BFT mode idempotency keys are not restored, and those that exist protect against replays.
         && (batch.state.is_bft || remove_from(batch, b"i", dedup::erase_key)?);
     if is_empty {
-        // Versions of keys that have expired meanwhile would show through the restored ones.
+        // Old versions of keys that have since expired would otherwise reappear as the history of restored keys.
         batch.remove_history()?;
         batch.state.partition.has_abandoned_restore = false;
     }
     Ok(())
 }
 
-/// Passes the first pairs of a keyspace to `remove`. Returns whether those were all.
+/// Passes the first pairs of a keyspace to `remove`. Returns `true` if it reached the end of the keyspace.
 fn remove_from(
     batch: &mut Batch,
     space: &[u8],

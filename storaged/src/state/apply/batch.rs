@@ -1,4 +1,5 @@
-//! A batch of applied entries: reads through it see its own writes, and others see all of it or nothing.
+//! An atomic batch of applied entries. Reads through the batch see its own writes; other readers see all of them or
+//! none.
 
 use super::sessions::{Changing, Sessions};
 use super::write::Written;
@@ -20,63 +21,63 @@ use serde::Serialize;
 use std::cell::RefCell;
 use std::ops::Bound;
 
-/// What to restore when a transaction is rolled back.
+/// The state to restore when a transaction is rolled back.
 struct Savepoint {
     digest: u128,
     data_bytes: u64,
     due_pairs: u64,
     due_ms: u64,
-    /// Keys with their changes before.
+    /// Undo log: each modified key with its previous entry in `Batch::changes`.
     changes: Vec<(Vec<u8>, Option<Option<Bytes>>)>,
-    /// How many pairs of the history there were.
+    /// The length of `Batch::history` at the savepoint.
     history: usize,
 }
 
-/// An open batch. What it changes in memory is undone when it is dropped without [`Batch::finish`].
+/// An open batch. Dropping it without calling [`Batch::finish`] undoes its in-memory changes.
 pub(crate) struct Batch<'a> {
     base: Pin,
     sessions: Changing<'a>,
     recent: &'a RefCell<Recent>,
     changes: Changes,
-    /// Pairs of superseded versions, which no entry reads.
+    /// Writes to the history of superseded versions. Applying an entry never reads them.
     history: Vec<Change>,
-    /// Bytes of all that changed and was superseded, about: so many are in memory.
+    /// Approximate memory use of the changes and superseded versions.
     bytes: u64,
     outcome_bytes: u64,
-    /// Bytes of the versions that were superseded, about.
+    /// Approximate size of the superseded versions.
     pub(crate) superseded_bytes: u64,
-    /// The part of those bytes that was copied for retained prefixes.
+    /// The part of `superseded_bytes` that was copied for retained prefixes.
     pub(crate) retained_bytes: u64,
     savepoint: Option<Savepoint>,
-    /// The chain in `state` lacks these entries until the batch ends.
+    /// Leaves that are appended to the chain in `state` when the batch finishes.
     new_leaves: NewLeaves,
-    /// What the entry at hand has written so far.
+    /// The writes of the current entry so far.
     pub(super) written: Written,
-    /// The user of the entry at hand; empty: it has none.
+    /// The user who issued the current entry, or empty if there is none.
     pub(crate) by: String,
-    /// What the entries before have written.
+    /// The changes made by the batch's earlier entries, for watches.
     listed: ChangeList,
     pub(crate) state: StateRecord,
 }
 
-/// The changes of a batch.
+/// The result of a finished batch.
 pub(crate) struct Finished {
-    /// Changes of the tree.
+    /// The changes to write to the tree.
     pub(crate) changes: Vec<Change>,
     /// The new state record.
     pub(crate) state: StateRecord,
-    /// Bytes of outcomes, which are written later.
+    /// Size of the outcomes, which are written to the tree later.
     pub(crate) outcome_bytes: u64,
-    /// Bytes of the versions that were superseded, about.
+    /// Approximate size of the superseded versions.
     pub(crate) superseded_bytes: u64,
-    /// The part of those bytes that was copied for retained prefixes.
+    /// The part of `superseded_bytes` that was copied for retained prefixes.
     pub(crate) retained_bytes: u64,
-    /// What the chain gains.
+    /// The leaves and hashes appended to the chain.
     pub(crate) added: Added,
 }
 
 impl<'a> Batch<'a> {
-    /// `entries`: those that it is for.
+    /// Starts a batch on top of `base`. `entries` is used only to preallocate memory.
     pub(crate) fn new(
         base: Pin,
         sessions: &'a mut Sessions,
@@ -103,12 +104,12 @@ impl<'a> Batch<'a> {
         }
     }
 
-    /// Bytes that are in memory until the batch ends, about.
+    /// Returns the approximate memory that the batch holds until it finishes.
     pub(crate) fn bytes(&self) -> u64 {
         self.bytes
     }
 
-    /// The value of a pair of the tree, which sessions and their outcomes are not.
+    /// Returns the value of a tree key. Sessions and their outcomes cannot be read this way.
     pub(crate) fn get(&self, key: &[u8]) -> Result<Option<Bytes>, StoreError> {
         if let Some(change) = self.changes.get(key) {
             return Ok(change.clone());
@@ -119,7 +120,7 @@ impl<'a> Batch<'a> {
         if let Some(value) = self.recent.borrow_mut().get(key) {
             return Ok(value);
         }
-        // A copy, without the block that it was read from.
+        // Copy the value so that the cache does not keep its whole block alive.
         let found = self.base.get(key)?;
         let found = found.map(|value| Bytes::copy_from_slice(&value));
         self.recent.borrow_mut().put(key.to_vec(), found.clone());
@@ -134,7 +135,7 @@ impl<'a> Batch<'a> {
         self.sessions.all()
     }
 
-    /// The outcome that a session keeps of a request.
+    /// Returns the outcome that a session has stored for request `number`.
     pub(super) fn outcome(&self, id: RandomId, number: u64) -> Result<Option<Bytes>, StoreError> {
         self.sessions.outcome(id, number, &self.base)
     }
@@ -150,12 +151,12 @@ impl<'a> Batch<'a> {
         self.gain(|sessions| sessions.keep_outcome(id, number, outcome));
     }
 
-    /// Removes a session's outcomes from number `from` on, up to but without `to`.
+    /// Removes a session's outcomes for the request numbers in `[from, to)`.
     pub(super) fn remove_outcomes(&mut self, id: RandomId, from: u64, to: Option<u64>) {
         self.gain(|sessions| sessions.remove_outcomes(id, from, to));
     }
 
-    /// Changes sessions, and the digest with them.
+    /// Applies `change` to the sessions and adds the delta that it returns to the digest.
     fn gain(&mut self, change: impl FnOnce(&mut Changing<'a>) -> u128) {
         let gained = change(&mut self.sessions);
         self.state.digest = self.state.digest.wrapping_add(gained);
@@ -177,7 +178,7 @@ impl<'a> Batch<'a> {
         Ok(())
     }
 
-    /// The value that a change has to take out of the digest.
+    /// Returns the old value that a write must subtract from the digest, if the digest covers `key`.
     fn before(&self, key: &[u8]) -> Result<Option<Bytes>, StoreError> {
         if is_in_digest(key) {
             return self.get(key);
@@ -185,7 +186,7 @@ impl<'a> Batch<'a> {
         Ok(None)
     }
 
-    /// Changes a pair, whose value is `before`.
+    /// Writes or removes a pair whose current value is `before`.
     pub(crate) fn replace(&mut self, key: Vec<u8>, before: Option<&Bytes>, value: Option<Bytes>) {
         if is_in_digest(&key) {
             // The digest is a sum, so that the order does not matter and an old value can be subtracted.
@@ -201,13 +202,13 @@ impl<'a> Batch<'a> {
         self.changes.insert(key, value);
     }
 
-    /// Adds a pair for a superseded version, which no entry reads.
+    /// Adds a history pair for a superseded version. Applying an entry never reads it.
     pub(super) fn add_history(&mut self, key: Vec<u8>, value: Bytes) {
         self.bytes += change_bytes(&key, Some(&value));
         self.history.push((key, Some(value)));
     }
 
-    /// Removes all superseded versions. Replicas may have different ones, so nothing of this may show in an outcome (DET-1).
+    /// Removes all superseded versions. They can differ between replicas, so they must not affect any outcome (DET-1).
     pub(super) fn remove_history(&mut self) -> Result<(), StoreError> {
         self.history.clear();
         for space in [b"a", b"b", b"g", b"h"] {
@@ -218,7 +219,7 @@ impl<'a> Batch<'a> {
         Ok(())
     }
 
-    /// Notes for the chain and for watches what the entry at hand has written for good.
+    /// Commits the writes of the current entry, recording them for the chain and for watches.
     pub(super) fn keep_written(&mut self) {
         let writes = self.written.in_key_order();
         if self.state.chain.is_some() {
@@ -228,7 +229,7 @@ impl<'a> Batch<'a> {
             // Keys of an abandoned restore that merely expire do not prevent the next restore.
             self.state.extension.is_written |=
                 !self.state.partition.has_abandoned_restore || writes.iter().any(|write| !write.kind().is_expiry);
-            // Nobody watches a restore.
+            // Restored keys are not reported to watches.
             if self.state.clock > self.state.extension.changes_since {
                 for write in writes {
                     self.bytes += (write.key.len() + self.by.len()) as u64;
@@ -239,20 +240,21 @@ impl<'a> Batch<'a> {
         self.written.clear();
     }
 
-    /// Has the next leaf show a write that its entry does not make.
+    /// Injects a write that the entry does not make into the next leaf.
     #[cfg(any(feature = "faults", feature = "simulation"))]
     pub(crate) fn add_odd_write(&mut self, write: Write<'_>) {
         self.new_leaves.add_writes(std::iter::once(write));
     }
 
-    /// Ends an entry with its leaf, if there is a chain (TL-1). `outcome`: of a command, or the members.
+    /// Adds the leaf of the current entry, if there is a chain (TL-1). `outcome` is the encoded outcome of a command,
+    /// or the membership.
     pub(super) fn add_leaf(&mut self, kind: Kind, outcome: &[u8]) {
         if self.state.chain.is_some() {
             self.new_leaves.end_entry(kind, self.state.clock, outcome);
         }
     }
 
-    /// From here on changes can be rolled back: those of pairs, of the digest and of what the state record counts.
+    /// Sets a savepoint. Later changes to pairs, the digest and the state record's counters can be rolled back.
     pub(super) fn set_savepoint(&mut self) {
         self.savepoint = Some(Savepoint {
             digest: self.state.digest,
@@ -272,7 +274,7 @@ impl<'a> Batch<'a> {
     /// Undoes the changes since the savepoint.
     ///
     /// # Panics
-    /// There is no savepoint.
+    /// Panics if there is no savepoint.
     pub(super) fn roll_back(&mut self) {
         let savepoint = self.savepoint.take().expect("TXN-1: a rollback needs a savepoint");
         self.state.digest = savepoint.digest;
@@ -289,7 +291,7 @@ impl<'a> Batch<'a> {
         }
     }
 
-    /// Pairs of `[from, to)` as the batch sees them, at most `limit`.
+    /// Returns at most `limit` pairs of `[from, to)`, including the batch's own writes.
     pub(crate) fn range(&self, from: Vec<u8>, to: Bound<Vec<u8>>, limit: usize) -> Result<Vec<Pair>, StoreError> {
         let mut out = Vec::new();
         self.scan(from, to, |key, value| {
@@ -301,7 +303,7 @@ impl<'a> Batch<'a> {
         Ok(out)
     }
 
-    /// Visits the pairs of `[from, to)` as the batch sees them, until `visit` returns `false`.
+    /// Visits the pairs of `[from, to)`, including the batch's own writes, until `visit` returns `false`.
     pub(super) fn scan(
         &self,
         from: Vec<u8>,
@@ -346,7 +348,7 @@ impl<'a> Batch<'a> {
         Ok(())
     }
 
-    /// Ends the batch: what is to be written, and what is kept in memory from here on (SM-11).
+    /// Commits the in-memory changes, updates the write cache (SM-11), and returns the changes to write to the tree.
     pub(crate) fn finish(mut self) -> Finished {
         let chain = self.state.chain.as_mut();
         let added = chain.map(|chain| chain.extend(&self.new_leaves));

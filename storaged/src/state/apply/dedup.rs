@@ -1,7 +1,9 @@
-//! Sessions and idempotency keys: each command takes effect once, and a repeat gets the first outcome (ONCE-1).
+//! Deduplicates writes by session and idempotency key: each command takes effect once, and a retry gets the original
+//! outcome (ONCE-1).
 //!
-//! A session keeps the outcomes of its requests from its low-water mark on; those below were answered, and a repeat of one is refused.
-//! Expiry goes by logged time, which no wall clock moves. Nothing is removed before it expires, however many there are.
+//! A session stores the outcomes of requests at or above its low-water mark. Requests below the mark have already
+//! received a response, so their retries are rejected. Expiry uses logged time, which is independent of wall clocks.
+//! Records are not evicted before they expire, regardless of their number.
 
 use super::batch::Batch;
 use super::{ApplyContext, txn};
@@ -16,13 +18,14 @@ use mareedb_ipc::wire::{NodeId, RandomId, encode};
 use mareedb_ipc::world::{Failpoint, failpoint};
 use mareedb_trust::hash::sha256;
 
-/// How many expired idempotency keys one entry removes. More than one, so that keys are removed faster than added: a command is refused
-/// for too many keys only when that many are live.
+/// Maximum number of expired idempotency keys that one entry removes. It exceeds one so that keys are removed faster
+/// than they are added, and a command hits the key limit only when that many keys are live.
 const EXPIRE_AT_ONCE: usize = 64;
-/// While there is room for more keys, expired ones stay for so long, in logged time, so that one search finds many of them.
+/// Logged time for which expired keys may linger while the key limit is not reached, so that one scan removes many of
+/// them.
 const EXPIRY_SLACK_MS: u64 = 1_000;
 
-/// Sessions of one node in BFT mode. One more ends the one that was used least recently (BFT-14).
+/// Maximum number of sessions per node in BFT mode. Opening another evicts the least recently used one (BFT-14).
 const SESSIONS_PER_NODE_MAX: usize = 16;
 
 pub(super) fn open_session(batch: &mut Batch, id: RandomId, node: NodeId, context: &ApplyContext) {
@@ -41,7 +44,7 @@ pub(super) fn open_session(batch: &mut Batch, id: RandomId, node: NodeId, contex
     }
 }
 
-/// The outcome of a request that is applied already, as its session keeps it.
+/// Returns the outcome that the session has stored for an already applied request.
 pub(super) fn repeated_outcome(batch: &Batch, origin: SessionRef) -> Result<Bytes, StoreError> {
     Ok(match batch.outcome(origin.session, origin.sequence)? {
         Some(outcome) => outcome,
@@ -50,7 +53,7 @@ pub(super) fn repeated_outcome(batch: &Batch, origin: SessionRef) -> Result<Byte
     })
 }
 
-/// Carries out a request, unless it repeats an earlier one, and keeps the outcome with its session.
+/// Executes a request unless it is a duplicate, and stores the outcome in its session.
 pub(super) fn write(
     batch: &mut Batch,
     origin: SessionRef,
@@ -69,12 +72,12 @@ pub(super) fn write(
     Ok(outcome)
 }
 
-/// The outcome of a request that is a repeat or is refused. `None`: carry it out.
+/// Returns the outcome of a duplicate or rejected request, or `None` if the request should be executed.
 fn check_session(batch: &mut Batch, origin: SessionRef, context: &ApplyContext) -> Result<Option<Bytes>, StoreError> {
     let Some(mut session) = batch.session(origin.session).cloned() else {
         return Ok(Some(encode(&Outcome::SessionUnknown).into()));
     };
-    // Before anything else: a repeat gets the first outcome as long as that is kept.
+    // This check comes first: a retry gets the original outcome for as long as it is stored.
     if let Some(first) = batch.outcome(origin.session, origin.sequence)?
         && !failpoint(Failpoint::RepeatsApplied)
     {
@@ -84,7 +87,7 @@ fn check_session(batch: &mut Batch, origin: SessionRef, context: &ApplyContext) 
     if context.since(session.used) > context.rules.session_ttl_ms {
         return Ok(Some(encode(&Outcome::SessionUnknown).into()));
     }
-    // Numbers count from 1, and every request below a low-water mark was answered.
+    // Sequence numbers start at 1, and every request below the low-water mark has received a response.
     let low_water = session.low_water.max(origin.low_water);
     if origin.sequence < low_water.max(1) {
         return Ok(Some(encode(&Outcome::BelowLowWater).into()));
@@ -109,14 +112,14 @@ pub(super) fn expire_sessions(batch: &mut Batch, context: &ApplyContext) {
 
 pub(super) fn expire_keys(batch: &mut Batch, context: &ApplyContext) -> Result<(), StoreError> {
     let horizon = context.logged_ms.saturating_sub(context.rules.idempotency_ttl_ms);
-    // Expired keys that are still there only count towards the limit.
+    // The only effect of lingering expired keys is that they count towards the limit.
     let full = batch.state.idempotency_keys >= context.rules.idempotency_keys_max;
     let slack = if full { 0 } else { EXPIRY_SLACK_MS };
     let due = horizon.saturating_sub(slack);
     if horizon <= batch.state.expired || due <= batch.state.next_expiry {
         return Ok(());
     }
-    // From where the last search ended: stepping over removed keys takes time.
+    // Resume where the last scan stopped, because skipping tombstones is slow.
     let from = keys::expiry(batch.state.expired, "");
     let old = batch.range(from, after_prefix(b"e"), EXPIRE_AT_ONCE + 1)?;
     let mut next = None;
@@ -124,7 +127,7 @@ pub(super) fn expire_keys(batch: &mut Batch, context: &ApplyContext) -> Result<(
     let mut still_signed = Vec::new();
     for (count, (key, _)) in old.into_iter().enumerate() {
         let (at, name) =
-            keys::parse_expiry(&key).ok_or_else(|| StoreError::Damaged("an idempotency key's expiry".into()))?;
+            keys::parse_expiry(&key).ok_or_else(|| StoreError::Damaged("invalid expiry record of an idempotency key".into()))?;
         if at >= horizon || count == EXPIRE_AT_ONCE {
             next = Some(at);
             break;
@@ -150,15 +153,17 @@ pub(super) fn expire_keys(batch: &mut Batch, context: &ApplyContext) -> Result<(
     still_signed.iter().try_for_each(|(name, record, until)| keep_key(batch, name, record, Some(*until)))
 }
 
-/// BFT-19: the wall-clock time until which a signature of the request with this record may be valid, unless that has
-/// passed. The record is kept until then, because the TTL may be lowered, and logged time may run ahead of that clock.
+/// Returns the wall-clock time until which a signature of this record's request may be valid, or `None` if it has
+/// passed (BFT-19).
+///
+/// The record is retained until then, because the TTL may be lowered and logged time may run ahead of the wall clock.
 fn valid_signature(batch: &Batch, key: &str, at: u64, context: &ApplyContext) -> Result<Option<u64>, StoreError> {
     if !batch.state.is_bft || batch.state.level < MONOTONIC_LEVEL {
         return Ok(None);
     }
     let until = match batch.get(&keys::expiry(at, key))? {
         Some(value) if !value.is_empty() => records::read(&value)?,
-        // A record under its hash may be that of a write that was signed before the level was raised.
+        // A record keyed by hash may belong to a write that was signed before the format level was raised.
         _ if key.starts_with('h') => {
             batch.state.partition.since.unix_ms().saturating_add(context.rules.idempotency_ttl_ms)
         }
@@ -173,7 +178,8 @@ fn is_live(batch: &Batch, key: &str, record: &IdempotencyRecord, context: &Apply
         || valid_signature(batch, key, record.at, context)?.is_some())
 }
 
-/// Keeps an idempotency key of a backup as if it were used now, while there is room. Not in BFT mode, where a liar may have made it up (BFT-11).
+/// Restores an idempotency key from a backup as if it were used now, unless the key limit is reached. Does nothing in
+/// BFT mode, where a Byzantine node may have forged the key (BFT-11).
 pub(super) fn restore_key(
     batch: &mut Batch,
     key: &str,
@@ -212,19 +218,19 @@ fn keep_key(
     Ok(())
 }
 
-/// Whose request it is, in BFT mode.
+/// The origin of a request in BFT mode.
 #[derive(Clone, Copy)]
 struct Author {
     node: NodeId,
     is_signed: bool,
 }
 
-/// The node that has made a key's record in BFT mode.
+/// Returns the node that created an idempotency record in BFT mode.
 fn owner(fingerprint: u128) -> NodeId {
-    NodeId(u64::try_from(fingerprint & u128::from(u32::MAX)).expect("32 bits"))
+    NodeId(u64::try_from(fingerprint & u128::from(u32::MAX)).expect("the value is masked to 32 bits"))
 }
 
-/// Counts a record that is added or removed.
+/// Updates the key counters when a record is added or removed.
 fn count_key(state: &mut StateRecord, fingerprint: u128, by: i64) {
     state.idempotency_keys = state.idempotency_keys.saturating_add_signed(by);
     if state.is_bft {
@@ -234,10 +240,12 @@ fn count_key(state: &mut StateRecord, fingerprint: u128, by: i64) {
     }
 }
 
-/// BFT-11: the name and fingerprint of a key's record in BFT mode, where a node may put another request first under a key that it has seen.
+/// Returns the name and fingerprint of an idempotency record in BFT mode, where a node that has seen a key may
+/// front-run it with a different request (BFT-11).
 ///
-/// The fingerprint is 96 bits of SHA-256 over key and transaction, and then the node that took the request. A key is refused as reused only by
-/// that node. For any other node the request gets a record of its own, under its hash. So does one that is signed: any node could send it again.
+/// The fingerprint is 96 bits of the SHA-256 of key and transaction, followed by the id of the node that accepted the
+/// request. A key is rejected as reused only for that node. A request from any other node gets a separate record, keyed
+/// by its hash. So does a signed request, because any node could replay it.
 fn record_among_liars(
     batch: &Batch,
     key: &str,
@@ -246,7 +254,7 @@ fn record_among_liars(
     context: &ApplyContext,
 ) -> Result<(String, u128), StoreError> {
     let hash = sha256(&[&encode(&(key, txn))]);
-    let request = u128::from_be_bytes(*hash.first_chunk().expect("32 bytes")) >> 32;
+    let request = u128::from_be_bytes(*hash.first_chunk().expect("a SHA-256 hash has 32 bytes")) >> 32;
     let own = request << 32 | u128::from(node.0);
     let live = |name: &str| -> Result<Option<u128>, StoreError> {
         let Some(known) = batch.read::<IdempotencyRecord>(&keys::idempotency(name))? else {
@@ -266,7 +274,7 @@ fn record_among_liars(
     })
 }
 
-/// Carries out a request once for a client's idempotency key, whatever session it comes by.
+/// Executes a request at most once per idempotency key, across all sessions.
 fn write_by_key(
     batch: &mut Batch,
     idempotency: Option<IdempotencyKey>,
@@ -297,14 +305,14 @@ fn write_by_key(
         if known.fingerprint != fingerprint {
             return Ok(encode(&Outcome::IdempotencyKeyReused).into());
         }
-        // BFT-19: a repeat may have a later signature, and the record has to outlive that.
+        // BFT-19: a retry may carry a newer signature, which the record must outlive.
         if !author.is_signed {
             return Ok(known.outcome);
         }
         signed_until = signed_until.max(valid_signature(batch, &key, known.at, context)?);
         known.outcome
     } else {
-        // BFT-14: a node's own keys count twice, so that each one leaves as much room as it takes.
+        // BFT-14: a node's own keys count twice, so that each node leaves as much capacity free as it uses.
         let own = batch.state.keys_by_node.get(&author.node).copied().unwrap_or(0);
         let takes_room = replaced.is_none_or(|old| batch.state.is_bft && owner(old) != author.node);
         if takes_room && batch.state.idempotency_keys + own >= context.rules.idempotency_keys_max {
@@ -312,7 +320,7 @@ fn write_by_key(
         }
         let outcome = txn::transact(batch, epoch, txn, context)?;
         let encoded = Bytes::from(encode(&outcome));
-        // A request that was refused had no effect, and may be tried again with the same key.
+        // A rejected request had no effect, and may be retried with the same key.
         if !matches!(outcome, Outcome::Done(_)) {
             return Ok(encoded);
         }

@@ -1,4 +1,4 @@
-//! Keeps the last [`ELECTIONS_MAX`] elections of a group: who was elected, when and why.
+//! Records the winner, time and cause of a group's last [`ELECTIONS_MAX`] elections.
 
 use super::ApplyContext;
 use super::batch::Batch;
@@ -9,10 +9,11 @@ use mareedb_ipc::wire::lasting::command::{Cause, Election};
 use mareedb_ipc::wire::{NodeId, Revision};
 use std::ops::Bound;
 
-/// How many elections are kept; older ones are removed.
+/// Maximum number of stored elections. Older ones are removed.
 pub(crate) const ELECTIONS_MAX: u64 = 1_000;
 
-/// Records an election by a leader's `Lead`. Only the first in a term counts: a restored leader logs another one.
+/// Records the election announced by a `Lead` command. Only the first in a term counts, because a restored leader logs
+/// another one.
 pub(super) fn record(batch: &mut Batch, node: NodeId, cause: Cause, context: &ApplyContext) -> Result<(), StoreError> {
     if batch.state.elected_term >= context.term {
         return Ok(());
@@ -31,12 +32,12 @@ pub(super) fn record(batch: &mut Batch, node: NodeId, cause: Cause, context: &Ap
     Ok(())
 }
 
-/// The elections that are kept, newest first, each with its revision.
+/// Returns the stored elections with their revisions, newest first.
 pub(crate) fn read_all(pin: &Pin) -> Result<Vec<(Revision, Election)>, StoreError> {
     let mut elections = Vec::new();
     for pair in pin.range(Bound::Included(b"v".to_vec()), after_prefix(b"v")) {
         let (key, value) = pair?;
-        let at = keys::parse_election(&key).ok_or_else(|| StoreError::Damaged("an election's key".into()))?;
+        let at = keys::parse_election(&key).ok_or_else(|| StoreError::Damaged("invalid election key".into()))?;
         elections.push((at, records::read(&value)?));
     }
     elections.reverse();

@@ -1,6 +1,8 @@
-//! TTLs and leases. They are in the state and nowhere else: grants, renewals and ends are entries, judged by logged time (ADR 41).
+//! TTLs and leases. They exist only in the replicated state: grants, renewals and expirations are log entries,
+//! evaluated against logged time (ADR 41).
 //!
-//! An `x` pair says when a key or a lease has to be looked at. A renewal leaves that of its lease where it is: who looks moves it.
+//! An `x` pair schedules the next expiry check of a key or lease. A renewal does not move the lease's `x` pair; the
+//! check reschedules it instead.
 
 use super::ApplyContext;
 use super::batch::Batch;
@@ -16,22 +18,24 @@ use mareedb_ipc::wire::lasting::command::{Item, OpResult, Outcome, PARTITION_LEV
 use mareedb_ipc::wire::lasting::expiry::{Expiry, Life, OnExpiry};
 use std::ops::Bound;
 
-/// Everything lives so much longer than its TTL, for clients that count from the answer and not from their request.
+/// Grace period added to every TTL, for clients that count from the response rather than from their request.
 const GRACE_MS: u64 = 500;
-/// The same in BFT mode, where the time of a block is only as right as the validators' clocks.
+/// Grace period in BFT mode, where block time is only as accurate as the validators' clocks.
 const BFT_GRACE_MS: u64 = 2 * mareedb_config::bounds::BFT_CLOCK_OFFSET_MS_MAX;
-/// What a stamp counts beyond this is left out: the group stood still, and nobody could renew.
+/// Maximum advance of the expiry clock per entry. A longer interval means that the group was stalled and clients could
+/// not renew.
 const STEP_MS_MAX: u64 = 15_000;
-/// Leases of a group.
+/// Maximum number of leases per group.
 const LEASES_MAX: u64 = 1_000_000;
-/// `x` pairs that one entry looks at.
+/// Maximum number of `x` pairs that one entry checks.
 const LOOK_AT_ONCE: usize = 4096;
-/// The next `x` pair is looked for so far ahead. Keys that are written again leave deleted ones, and stepping over those takes time.
+/// Maximum time to scan ahead for the next `x` pair. Overwritten keys leave tombstones, which are slow to skip.
 const LOOK_AHEAD_MS: u64 = 5_000;
-/// Keys of a lease that are listed before they are ended.
+/// Number of a lease's keys that are fetched at a time for removal.
 const END_AT_ONCE: usize = 64;
 
-/// Advances the expiry clock by what an entry's stamp counts. Between two leaders no time counts (ADR 20), and none during a restore or a split.
+/// Advances the expiry clock by the elapsed time in an entry's stamp. The clock stops between two leaders (ADR 20), and
+/// during a restore or a split.
 pub(super) fn advance_clock(state: &mut StateRecord, elapsed_ms: u32) {
     if state.level >= WATCH_LEVEL && !state.extension.is_restoring() && !state.partition.is_frozen() {
         let clock_ms = &mut state.extension.clock_ms;
@@ -39,7 +43,7 @@ pub(super) fn advance_clock(state: &mut StateRecord, elapsed_ms: u32) {
     }
 }
 
-/// LEASE-2: a new leader changes nothing of leases.
+/// LEASE-2: a leader change does not affect leases.
 pub(super) fn on_new_leader(batch: &mut Batch) -> Result<(), StoreError> {
     if failpoint(Failpoint::LeasesBeginAnew) {
         for (key, lease) in batch.range(b"l".to_vec(), after_prefix(b"l"), usize::MAX)? {
@@ -55,23 +59,23 @@ fn grace_ms(state: &StateRecord) -> u64 {
     if state.is_bft { BFT_GRACE_MS } else { GRACE_MS }
 }
 
-/// The end of a TTL that begins now, by the expiry clock.
+/// Returns the deadline, on the expiry clock, of a TTL that starts now.
 pub(super) fn due_after(state: &StateRecord, ttl_ms: u64) -> u64 {
     state.extension.clock_ms.saturating_add(ttl_ms).saturating_add(grace_ms(state))
 }
 
-/// What is left of a TTL with this end when the expiry clock shows `clock_ms`.
+/// Returns the TTL that remains until the deadline `due_ms` when the expiry clock is at `clock_ms`.
 pub(crate) fn left_ms(state: &StateRecord, due_ms: u64, clock_ms: u64) -> u64 {
     due_ms.saturating_sub(clock_ms).saturating_sub(grace_ms(state))
 }
 
-/// `None`: it has ended, though some of its keys may be there still (LEASE-3).
+/// Returns a lease unless it has expired or was revoked, in which case some of its keys may still exist (LEASE-3).
 pub(super) fn living_lease(batch: &Batch, id: u64) -> Result<Option<Lease>, StoreError> {
     let lease = batch.read::<Lease>(&keys::lease(id))?;
     Ok(lease.filter(|lease| lease.has_expired.is_none() || failpoint(Failpoint::EndingRenewed)))
 }
 
-/// The expiry of a key that is written now.
+/// Computes the expiry of a key that is written now.
 pub(super) fn begin(
     batch: &Batch,
     life: Life,
@@ -87,7 +91,7 @@ pub(super) fn begin(
     }))
 }
 
-/// Gives items that have a lease the time of its end. `get` reads a pair.
+/// Fills in the wall-clock deadline of each item that has a lease. `get` reads a pair from the tree.
 pub(crate) fn show_leases<'a>(
     items: impl IntoIterator<Item = &'a mut Item>,
     get: impl Fn(&[u8]) -> Result<Option<Bytes>, StoreError>,
@@ -114,7 +118,7 @@ fn remove_due(batch: &mut Batch, at_ms: u64, what: Due<'_>) {
     *pairs = pairs.saturating_sub(1);
 }
 
-/// To be called when a key gets a version with this expiry.
+/// Adds a key to the expiry or lease index. Must be called when a version with this expiry is written.
 pub(super) fn attach(batch: &mut Batch, key: &[u8], expiry: &Expiry) {
     let writes_another = expiry.on_expiry.as_ref().is_some_and(|put| put.key != key);
     batch.state.partition.has_on_expiry |= writes_another && batch.state.level >= PARTITION_LEVEL;
@@ -124,7 +128,7 @@ pub(super) fn attach(batch: &mut Batch, key: &[u8], expiry: &Expiry) {
     }
 }
 
-/// To be called when a version with this expiry is superseded.
+/// Removes a key from the expiry or lease index. Must be called when a version with this expiry is superseded.
 pub(super) fn detach(batch: &mut Batch, key: &[u8], expiry: &Expiry) {
     match expiry.lease {
         0 => remove_due(batch, expiry.due_ms, Due::Key(key)),
@@ -139,7 +143,7 @@ fn check_room(batch: &Batch) -> Result<(), Stop> {
     Ok(())
 }
 
-/// Adds a lease of the first partition. LEASE-6: it has no end of its own here.
+/// Adopts a lease owned by the first partition. An adopted lease has no deadline of its own (LEASE-6).
 pub(super) fn adopt(batch: &mut Batch, id: u64) -> Result<OpResult, Stop> {
     match batch.read::<Lease>(&keys::lease(id))? {
         Some(Lease { has_expired: Some(_), .. }) => return Err(Stop::Refused(Outcome::LeaseUnknown { lease: id })),
@@ -152,7 +156,7 @@ pub(super) fn adopt(batch: &mut Batch, id: u64) -> Result<OpResult, Stop> {
     Ok(OpResult::Done)
 }
 
-/// Ends adopted leases. Their keys are due at once.
+/// Expires adopted leases. Their keys become due immediately.
 pub(super) fn expire_adopted(batch: &mut Batch, leases: &[u64]) -> Result<OpResult, StoreError> {
     for id in leases {
         if let Some(mut lease) = living_lease(batch, *id)? {
@@ -174,7 +178,7 @@ fn forget_look(batch: &mut Batch, id: u64, lease: &Lease) {
 
 /// Removes the `l` pair of a lease that has no keys.
 pub(super) fn erase_lease(batch: &mut Batch, key: &[u8], raw: &Bytes) -> Result<(), StoreError> {
-    let id = keys::parse_lease(key).ok_or_else(|| StoreError::Damaged("a lease's key".into()))?;
+    let id = keys::parse_lease(key).ok_or_else(|| StoreError::Damaged("invalid lease key".into()))?;
     forget_look(batch, id, &records::read(raw)?);
     batch.state.extension.leases = batch.state.extension.leases.saturating_sub(1);
     batch.remove(key.to_vec())
@@ -189,7 +193,7 @@ pub(super) fn grant(batch: &mut Batch, ttl_ms: u64, context: &ApplyContext) -> R
     Ok(OpResult::Done)
 }
 
-/// Adds a lease that is not there, with so much left of its TTL.
+/// Adds a new lease with `remaining_ms` of its TTL left.
 pub(super) fn add_lease(
     batch: &mut Batch,
     id: u64,
@@ -206,7 +210,8 @@ pub(super) fn add_lease(
     Ok(())
 }
 
-/// LEASE-1: the order of the log decides. A lease whose end is not logged is renewed, however late that is.
+/// Renews leases. Log order decides (LEASE-1): a renewal succeeds, however late, unless the lease's expiry or
+/// revocation is already logged.
 pub(super) fn renew(batch: &mut Batch, leases: &[u64], context: &ApplyContext) -> Result<OpResult, StoreError> {
     let mut ttls_ms = Vec::with_capacity(leases.len());
     for id in leases {
@@ -229,7 +234,7 @@ pub(super) fn revoke(batch: &mut Batch, id: u64) -> Result<OpResult, Stop> {
     Ok(OpResult::End { more: !is_gone })
 }
 
-/// Ends a key, and makes the put that follows. `false`: that has to wait for the next entry.
+/// Expires a key and performs its `on_expiry` put. Returns `false` if this must be deferred to the next entry.
 fn end_key(
     batch: &mut Batch,
     key: &[u8],
@@ -237,7 +242,7 @@ fn end_key(
     is_meant: impl Fn(&Expiry) -> bool,
 ) -> Result<bool, StoreError> {
     if !batch.state.partition.holds(key) {
-        // It ends in the partition that has it now.
+        // The key expires in the partition that owns it now.
         if let Some(raw) = batch.get(&keys::current(key))? {
             write::forget(batch, key, &raw)?;
         }
@@ -246,10 +251,11 @@ fn end_key(
     let version = write::current(batch, key)?;
     let parts = version.and_then(|version| version.value.zip(version.expiry));
     let Some((value, expiry)) = parts.filter(|(_, expiry)| is_meant(expiry)) else {
-        // The end of another key has written this one a moment ago.
+        // The `on_expiry` put of another key has just overwritten this one.
         return Ok(true);
     };
-    // As if this key had ended first, and its put were overwritten: else thousands that name one key would take an entry each.
+    // Behave as if this key had expired first and its put had been overwritten. Otherwise thousands of keys with the
+    // same target would need one entry each.
     let then = expiry.on_expiry.filter(|put| !batch.written.put_by_ends.contains(&put.key));
     if batch.written.is_full() || then.as_ref().is_some_and(|put| batch.written.has(&put.key)) {
         return Ok(false);
@@ -266,7 +272,7 @@ fn end_key(
     Ok(true)
 }
 
-/// Ends the keys of a lease that has ended, and removes it. `false`: some are left for the next entry.
+/// Removes an expired or revoked lease and its keys. Returns `false` if keys remain for the next entry.
 fn end_lease(batch: &mut Batch, id: u64, mut lease: Lease) -> Result<bool, StoreError> {
     let cause = if lease.has_expired == Some(true) { Cause::Expiry } else { Cause::Request };
     forget_look(batch, id, &lease);
@@ -275,7 +281,7 @@ fn end_lease(batch: &mut Batch, id: u64, mut lease: Lease) -> Result<bool, Store
     loop {
         let mut attached = batch.range(from, to.clone(), END_AT_ONCE)?;
         for (pair, _) in &attached {
-            let key = keys::parse_leased(pair).ok_or_else(|| StoreError::Damaged("a key of a lease".into()))?;
+            let key = keys::parse_leased(pair).ok_or_else(|| StoreError::Damaged("invalid key in the lease index".into()))?;
             if !end_key(batch, key, cause, |expiry| expiry.lease == id)? {
                 lease.look_ms = lease.look_ms.min(batch.state.extension.clock_ms);
                 add_due(batch, lease.look_ms, Due::Lease(id));
@@ -293,13 +299,13 @@ fn end_lease(batch: &mut Batch, id: u64, mut lease: Lease) -> Result<bool, Store
     Ok(true)
 }
 
-/// Looks at a lease whose `x` pair is due. `false`: it has to be looked at again in the next entry.
+/// Checks a lease whose `x` pair is due. Returns `false` if the next entry must check it again.
 fn look_at_lease(batch: &mut Batch, id: u64) -> Result<bool, StoreError> {
     let Some(mut lease) = batch.read::<Lease>(&keys::lease(id))? else {
         return Ok(true);
     };
     if lease.has_expired.is_none() && !batch.state.partition.has_leases() {
-        // LEASE-6: a split has brought it here, and its renewals go elsewhere.
+        // LEASE-6: this partition inherited the lease in a split and does not receive its renewals.
         forget_look(batch, id, &lease);
         lease.look_ms = NEVER;
         batch.put(keys::lease(id), &lease)?;
@@ -318,7 +324,7 @@ fn look_at_lease(batch: &mut Batch, id: u64) -> Result<bool, StoreError> {
     end_lease(batch, id, lease)
 }
 
-/// Ends what is due, as much as one entry may.
+/// Expires the keys and leases that are due, up to the limits for one entry.
 pub(super) fn end_due(batch: &mut Batch) -> Result<OpResult, StoreError> {
     let state = &batch.state.extension;
     let now_ms = state.clock_ms;
@@ -328,10 +334,10 @@ pub(super) fn end_due(batch: &mut Batch) -> Result<OpResult, StoreError> {
     let mut next_ms = now_ms.saturating_add(LOOK_AHEAD_MS);
     let to = Bound::Excluded(keys::due_from(next_ms));
     let pairs = batch.range(keys::due_from(state.due_ms), to, LOOK_AT_ONCE + 1)?;
-    // Pairs that are added from here on lower it.
+    // Any `x` pair added below may lower this value again.
     batch.state.extension.due_ms = next_ms;
     for (number, (pair, _)) in pairs.iter().enumerate() {
-        let (at_ms, what) = keys::parse_due(pair).ok_or_else(|| StoreError::Damaged("a key of what is due".into()))?;
+        let (at_ms, what) = keys::parse_due(pair).ok_or_else(|| StoreError::Damaged("invalid key in the expiry index".into()))?;
         let is_done = match what {
             _ if at_ms > now_ms || number == LOOK_AT_ONCE || batch.written.is_full() => false,
             Due::Key(key) => end_key(batch, key, Cause::Expiry, |it| (it.lease, it.due_ms) == (0, at_ms))?,

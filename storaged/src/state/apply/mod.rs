@@ -1,5 +1,10 @@
-//! Applies one log entry. Deterministic: no clock, no randomness (DET-1). Time comes from the log, where leaders put it: the revision
-//! clock follows their wall clocks, and the logged time is the sum of the durations that they measured.
+//! Applies one log entry deterministically, without clocks or randomness (DET-1).
+//!
+//! Leaders write time into the log: the revision clock follows their wall clocks, and logged time is the sum of the
+//! durations that they measured.
+//!
+//! The text of every `Outcome::Invalid` produced here is replicated state. It is stored in the session and hashed into
+//! the digest and the chain, so rewording it requires a new format level.
 
 mod abandoned_restore;
 pub(super) mod batch;
@@ -29,7 +34,7 @@ use mareedb_ipc::wire::{Revision, encode};
 use mareedb_ipc::world::{Failpoint, failpoint, wall_ms};
 use mareedb_trust::leaf::Kind;
 
-/// What an entry is applied with.
+/// The context in which an entry is applied.
 pub(super) struct ApplyContext<'a> {
     /// The entry's revision.
     pub(super) revision: Revision,
@@ -46,27 +51,29 @@ pub(super) struct ApplyContext<'a> {
 }
 
 impl ApplyContext<'_> {
-    /// Milliseconds since a logged time.
+    /// Returns the milliseconds elapsed since the logged time `then`.
     pub(super) fn since(&self, then: u64) -> u64 {
         self.logged_ms.saturating_sub(then)
     }
 }
 
-/// A committed entry that cannot be decoded is no bad input, since a quorum has accepted it: it is newer than this version, or damaged.
+/// Decodes a committed entry. A quorum has accepted it, so a failure is not bad input: the entry is from a newer
+/// version, or damaged.
 fn read(entry: &LogEntry, payload: &Bytes) -> Result<(Stamp, Command), StoreError> {
     let at = entry.position;
     match unstamp(payload) {
         Ok((_, Command::Raise { level })) if level > LEVEL => {
-            let what = format!("entry {at} needs level {level}, this version knows {LEVEL}");
+            let what = format!("entry {at} requires format level {level}, but this version supports up to {LEVEL}");
             Err(StoreError::Newer(what))
         }
         Ok(read) => Ok(read),
-        Err(_) if is_newer(payload) => Err(StoreError::Newer(format!("the command of entry {at}"))),
+        Err(_) if is_newer(payload) => Err(StoreError::Newer(format!("unknown command in entry {at}"))),
         Err(error) => Err(StoreError::Damaged(format!("entry {at}: {error}"))),
     }
 }
 
-/// PART-6: the revision that a command asks for at least. One that no cluster can have given out is cut, so that revisions never run out.
+/// Returns the minimum revision that a command requires (PART-6). A value that no cluster could have issued is capped,
+/// so that revisions cannot be exhausted.
 fn least_revision(state: &StateRecord, command: &Command, stamp: Stamp) -> Revision {
     let wanted = match command {
         _ if state.level < PARTITION_LEVEL => 0,
@@ -104,12 +111,12 @@ pub(super) fn apply(batch: &mut Batch, entry: &LogEntry, range: &KeyRange) -> Re
                 .clock
                 .0
                 .checked_add(1)
-                .ok_or_else(|| StoreError::Damaged(format!("entry {}: no revision is left", entry.position)))?;
+                .ok_or_else(|| StoreError::Damaged(format!("entry {}: revisions are exhausted", entry.position)))?;
             let least = least_revision(&batch.state, &command, stamp);
             let mut revision = least.max(match command {
-                // No further than asked: clocks that follow each other would never meet.
+                // Advance no further than requested, or clocks that follow each other would never converge.
                 Command::Advance { .. } if batch.state.level >= PARTITION_LEVEL => batch.state.clock,
-                // LIN-3: above all revisions before it, whatever clock the leader has.
+                // LIN-3: the revision exceeds all earlier ones, regardless of the leader's clock.
                 _ => Revision(stamp.revision.0.max(next)),
             });
             let narrowed = batch.state.partition.range.clone();
@@ -138,7 +145,7 @@ pub(super) fn apply(batch: &mut Batch, entry: &LogEntry, range: &KeyRange) -> Re
                 && level >= WATCH_LEVEL
                 && batch.state.level < WATCH_LEVEL
             {
-                // Each write has a session, and a session goes only when time was logged.
+                // Every write has a session, and a session can expire only after some time has been logged.
                 batch.state.extension.is_written = before.0 > 0 || batch.sessions().next().is_some();
                 batch.state.extension.changes_since = revision;
             }
@@ -164,7 +171,7 @@ pub(super) fn apply(batch: &mut Batch, entry: &LogEntry, range: &KeyRange) -> Re
     Ok(outcome)
 }
 
-/// The outcome of an entry that is applied already, as its session keeps it (ONCE-1).
+/// Returns the outcome of an already applied entry, as stored in its session (ONCE-1).
 pub(super) fn repeated_outcome(batch: &Batch, entry: &LogEntry) -> Result<Option<Bytes>, StoreError> {
     let EntryBody::Normal(payload) = &entry.body else {
         return Ok(None);
@@ -247,7 +254,7 @@ fn run(batch: &mut Batch, command: Command, context: &ApplyContext) -> Result<By
                 batch.state.partition.has_on_expiry = batch.state.extension.due_pairs > 0;
                 batch.state.partition.since = context.revision;
             }
-            // From here on the state record is written anew. A level never falls.
+            // From now on the state record uses the new format. The level never decreases.
             batch.state.level = batch.state.level.max(level);
             if level >= CHAIN_LEVEL && batch.state.chain.is_none() {
                 batch.state.chain = Some(Chain::begin(context.index, context.revision));
@@ -275,7 +282,7 @@ fn run(batch: &mut Batch, command: Command, context: &ApplyContext) -> Result<By
             outcome?
         }
         Command::Signed { origin, epoch, idempotency_key: key, txn, .. } => {
-            // In BFT mode the fingerprint is computed here.
+            // In BFT mode the state machine computes the fingerprint itself.
             let fingerprint = 0;
             let idempotency = Some(IdempotencyKey { key, fingerprint });
             dedup::write(batch, origin, epoch, idempotency, true, &txn, context)?

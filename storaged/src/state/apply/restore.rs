@@ -1,7 +1,9 @@
-//! Brings a backup back, part by part, into a group that was never written to. Until the last part it serves nothing else.
+//! Restores a backup in steps into a group that has never been written to. The group serves no other requests until the
+//! last step.
 //!
-//! A group that had keys is not taken even when they are deleted: their older versions would show through the restored ones.
-//! The exception is a group that has only what an abandoned restore has left ([`abandoned_restore`]).
+//! A group that once had keys is rejected even if they are all deleted, because their old versions would reappear as
+//! the history of restored keys. The exception is a group that contains only the records of an abandoned restore
+//! ([`abandoned_restore`]).
 
 use super::batch::Batch;
 use super::txn::{Stop, validation};
@@ -16,7 +18,8 @@ use mareedb_ipc::wire::lasting::command::{Item, OpResult, Outcome, PARTITION_LEV
 use mareedb_ipc::wire::lasting::restore::{Record, RestoreStep};
 use std::collections::BTreeSet;
 
-/// Revisions go on so much later than the old cluster's and this one's clocks say, which may be wrong.
+/// Margin by which new revisions start ahead of the clocks of both the old and the new cluster, since either may be
+/// wrong.
 const CLOCK_MARGIN_MS: u64 = 60_000;
 
 pub(super) fn step(batch: &mut Batch, step: &RestoreStep, context: &ApplyContext) -> Result<OpResult, Stop> {
@@ -47,7 +50,7 @@ pub(super) fn step(batch: &mut Batch, step: &RestoreStep, context: &ApplyContext
             )));
         };
         let new = step.records.get(usize::try_from(known).unwrap_or(usize::MAX)..);
-        // WATCH-5: above all that the old cluster has given out.
+        // WATCH-5: continue above every revision that the old cluster has issued.
         let above = Revision::from_unix_ms(step.above_unix_ms.max(context.unix_ms) + CLOCK_MARGIN_MS);
         check(batch, new.unwrap_or_default(), above, context)?;
         let moves_clock = !failpoint(Failpoint::RestoreKeepsClock);
@@ -62,7 +65,7 @@ pub(super) fn step(batch: &mut Batch, step: &RestoreStep, context: &ApplyContext
         let state = &mut batch.state;
         (state.extension.restore, state.extension.is_written) = (Some(restore), true);
         if moves_clock {
-            // Who comes with an older revision is told to read anew.
+            // A client that presents an older revision gets an error and must read again.
             (state.oldest, state.extension.changes_since) = (state.clock, state.clock);
             for retained in &mut state.extension.retained {
                 retained.oldest = state.clock;
@@ -85,7 +88,8 @@ pub(super) fn abandon(batch: &mut Batch) -> OpResult {
     }
 }
 
-/// Why an item is none that a backup has. `has_lease`: whether its lease, if it has one, has come.
+/// Returns the reason why `item` cannot come from a valid backup, if any. `has_lease` is `false` if it refers to a
+/// lease that has not been restored.
 fn invalid_item(item: &Item, above: Revision, has_lease: bool) -> Option<String> {
     let (created, modified) = (item.create_revision, item.mod_revision);
     if created.0 == 0 || created > modified || modified >= above || !(1..1 << 63).contains(&item.version) {
@@ -135,7 +139,7 @@ fn check(batch: &Batch, records: &[Record], above: Revision, context: &ApplyCont
                 (!is_possible).then(|| "an impossible idempotency key".into())
             }
             Record::Retention { prefix, history_ms } => {
-                // What the operator has set for the new cluster gives way.
+                // The backup's setting overrides the one that the operator configured on the new cluster.
                 prefixes.retain(|other| other != prefix);
                 let reason = retained_prefixes::invalid_reason(&prefixes, prefix, *history_ms);
                 prefixes.push(prefix);
@@ -157,7 +161,7 @@ fn add(batch: &mut Batch, record: &Record, context: &ApplyContext) -> Result<(),
         Record::Item(item) => {
             let mut expiry = item.expiry.clone();
             if let Some(expiry) = &mut expiry {
-                // In another partition than its lease a key ends a moment later.
+                // A key whose lease is in another partition expires shortly after the restore.
                 if expiry.lease != 0 && expiry::living_lease(batch, expiry.lease)?.is_none() {
                     (expiry.lease, expiry.due_ms) = (0, 0);
                 }
@@ -184,7 +188,7 @@ fn add(batch: &mut Batch, record: &Record, context: &ApplyContext) -> Result<(),
         }
         Record::Retention { prefix, history_ms } => {
             let is_set = retained_prefixes::set(&mut batch.state, prefix, *history_ms).is_ok();
-            assert!(is_set, "the records are checked");
+            assert!(is_set, "the records were already validated");
         }
     }
     Ok(())

@@ -1,7 +1,8 @@
-//! Prefixes whose history is kept longer than that of other keys.
+//! Prefixes whose history is retained longer than that of other keys.
 //!
-//! Each change under such a prefix has a `b` pair, and the version that it supersedes a copy in `a`. With the current versions these say all
-//! that happened since the prefix's oldest revision. Both go together, when that has passed them (WATCH-2).
+//! Each change under such a prefix has a `b` pair, and the version that it supersedes is copied to keyspace `a`.
+//! Together with the current versions, they form the complete history since the prefix's oldest revision. Both are
+//! removed together once that revision has passed them (WATCH-2).
 
 use super::batch::Batch;
 use super::txn::Stop;
@@ -14,15 +15,15 @@ use mareedb_config::bounds::TTL_MS_MAX;
 use mareedb_ipc::wire::encode;
 use mareedb_ipc::wire::lasting::command::OpResult;
 
-/// Retained prefixes of a group.
+/// Maximum number of retained prefixes per group.
 const PREFIXES_MAX: usize = 16;
-/// Bytes of one of them: each is in the state record.
+/// Maximum length of a retained prefix. Each one is stored in the state record.
 const PREFIX_BYTES_MAX: usize = 256;
 const _: () = assert!(PREFIX_BYTES_MAX <= KEY_BYTES_MAX);
-/// The shortest history of one.
+/// Minimum retention period of a prefix.
 const HISTORY_MS_MIN: u64 = 1_000;
 
-/// Why a prefix cannot be retained beside these others.
+/// Returns the reason why `prefix` cannot be retained alongside `others`, if any.
 pub(super) fn invalid_reason(others: &[&[u8]], prefix: &[u8], history_ms: u64) -> Option<String> {
     if !(HISTORY_MS_MIN..=TTL_MS_MAX).contains(&history_ms) {
         return Some(format!("a history of {history_ms} ms, {HISTORY_MS_MIN} to {TTL_MS_MAX}"));
@@ -39,7 +40,7 @@ pub(super) fn invalid_reason(others: &[&[u8]], prefix: &[u8], history_ms: u64) -
     ))
 }
 
-/// Keeps the history of a prefix for so long from here on; 0: no longer than others.
+/// Sets the retention period of a prefix from now on. A `history_ms` of 0 resets it to that of other keys.
 pub(super) fn set(state: &mut StateRecord, prefix: &Bytes, history_ms: u64) -> Result<OpResult, Stop> {
     let all = &mut state.extension.retained;
     if history_ms == 0 {
@@ -53,10 +54,10 @@ pub(super) fn set(state: &mut StateRecord, prefix: &Bytes, history_ms: u64) -> R
     match all.iter_mut().find(|retained| retained.prefix == prefix) {
         Some(retained) => retained.history_ms = history_ms,
         None => {
-            // A restore brings several in one entry.
+            // A restore can add several prefixes in one entry, and each needs its own id.
             let id = all.last().map_or(state.clock, |last| last.id.next().max(state.clock));
             state.clock = id;
-            // A copy, without the entry that it came in.
+            // Copy the prefix so that it does not keep the whole log entry alive.
             let prefix = Bytes::copy_from_slice(prefix);
             all.push(Retained { prefix, history_ms, id, oldest: id, marks: Vec::new() });
         }
@@ -64,7 +65,7 @@ pub(super) fn set(state: &mut StateRecord, prefix: &Bytes, history_ms: u64) -> R
     Ok(OpResult::Done)
 }
 
-/// Keeps a change, and the version before it with its encoding, if its key has a retained prefix.
+/// Records a change if its key is under a retained prefix. `old` is the superseded version and its encoding.
 pub(super) fn keep(batch: &mut Batch, write: &KeyWrite, old: Option<(&VersionRef<'_>, &Bytes)>) {
     let mut all = batch.state.extension.retained.iter();
     let Some(id) = all.find(|it| write.key.starts_with(&it.prefix)).map(|it| it.id) else {

@@ -1,5 +1,7 @@
-//! The entries that split a group (ADR 46). Both halves begin with all pairs and a narrower range, so that nothing has to be counted or copied; each
-//! then sweeps out the other's keys, by entries of its own. [`crate::state::store::split`] makes the child's tree.
+//! Applies the entries that split a group (ADR 46).
+//!
+//! Both halves start with all pairs and a narrower range, so nothing has to be counted or copied. Each half then sweeps
+//! out the other's keys through its own log. [`crate::state::store::split`] creates the child's tree.
 
 use super::batch::Batch;
 use super::write;
@@ -13,18 +15,19 @@ use mareedb_ipc::wire::lasting::partition::{BORDER_BYTES_MAX, Split, SplitRefusa
 use mareedb_ipc::wire::{GroupId, LogPosition};
 use std::ops::Bound;
 
-/// Keys that one entry sweeps: all other writes wait meanwhile.
+/// Maximum number of keys that one entry sweeps. A sweep blocks all other writes.
 const SWEEP_KEYS: usize = 1_024;
-/// Bytes of those keys with their values.
+/// Limit on the size of the keys and values that one entry sweeps.
 const SWEEP_BYTES: usize = 4 << 20;
 
-/// Narrows the range, or notes why not. A child that was decided on changes nothing, nor does one that comes before the last split has ended.
+/// Starts a split by narrowing the range, or records why it is rejected. Does nothing if this child was already decided
+/// on, or if another split is in progress.
 pub(super) fn begin(batch: &mut Batch, split: Split, range: &KeyRange) -> Result<(), StoreError> {
     let partition = &batch.state.partition;
     if partition.splitting.is_some() || partition.last_split.is_some_and(|(last, _)| split.child <= last) {
         return Ok(());
     }
-    // REC-3: a child that exists cannot be refused.
+    // REC-3: a child that already exists cannot be rejected.
     let refusal =
         refusal(batch, &split.at, range)?.filter(|why| !split.members.is_empty() || *why == SplitRefusal::Outside);
     let partition = &mut batch.state.partition;
@@ -57,7 +60,7 @@ fn refusal(batch: &Batch, at: &[u8], range: &KeyRange) -> Result<Option<SplitRef
     })
 }
 
-/// Whether the end of a key would write one on the other side of `at`.
+/// Returns whether the `on_expiry` put of any key targets the other side of `at`.
 fn writes_across(batch: &Batch, at: &[u8], range: &KeyRange) -> Result<bool, StoreError> {
     let mut is_found = false;
     for space in [b"k", b"x"] {
@@ -76,9 +79,10 @@ fn writes_across(batch: &Batch, at: &[u8], range: &KeyRange) -> Result<bool, Sto
     Ok(is_found)
 }
 
-/// To be called at the end of each batch. If a split was its last entry, the child's first record is kept: the chain has that entry's leaf by now.
+/// Saves the child's initial state record if the batch's last entry started a split. Must be called after each batch,
+/// once the chain includes that entry's leaf.
 ///
-/// The child's log goes on from that index, so that it inherits the chain. Its terms begin anew.
+/// The child's log continues from that index, so that it inherits the chain. Its terms restart from zero.
 pub(crate) fn keep_first_record(state: &mut StateRecord) {
     let (Some(splitting), Some(last)) = (&state.partition.splitting, state.meta.last_applied) else {
         return;
@@ -113,7 +117,7 @@ pub(super) fn end(state: &mut StateRecord, child: GroupId) {
     state.partition.splitting.take_if(|splitting| splitting.child == child);
 }
 
-/// Removes the next keys outside of the range. PART-3: none before the split has ended.
+/// Removes the next chunk of keys outside the range. Does nothing until the split has finished (PART-3).
 pub(super) fn sweep(batch: &mut Batch, range: &KeyRange) -> Result<(), StoreError> {
     let partition = &batch.state.partition;
     let Some(from) = partition.sweep_from.clone().filter(|_| partition.splitting.is_none()) else {

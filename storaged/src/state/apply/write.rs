@@ -1,4 +1,5 @@
-//! Writes and deletes one key: its new version, the old one in the history, its expiry, and what the chain and watches learn of it.
+//! Puts and deletes single keys. Each write updates the current version, the history and the expiry index, and is
+//! recorded for the chain and for watches.
 
 use super::batch::Batch;
 use super::{expiry, retained_prefixes};
@@ -14,24 +15,24 @@ use mareedb_ipc::wire::lasting::expiry::Expiry;
 use mareedb_ipc::wire::lasting::inquiry::ChangeKind;
 use std::collections::BTreeSet;
 
-/// Keys that one entry deletes or ends, unless it names each of them.
+/// Maximum number of keys that one entry deletes or expires without naming them individually.
 const UNNAMED_KEYS_MAX: usize = 4096;
-/// Bytes of those keys.
+/// Limit on the total size of the unnamed keys of one entry.
 const UNNAMED_KEY_BYTES_MAX: usize = 1 << 20;
-/// Bytes of their values, which are in memory for the history.
+/// Limit on the total size of the unnamed keys' values, which are held in memory for the history.
 const UNNAMED_VALUE_BYTES_MAX: usize = 16 << 20;
 
-/// Why a key changes.
+/// The cause of a change to a key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Cause {
     Request,
     Expiry,
 }
 
-/// A put, or the deletion of a key that was there.
+/// A put, or the deletion of an existing key.
 pub(super) struct KeyWrite {
     pub(super) key: Bytes,
-    /// `None`: a deletion.
+    /// The new value, or `None` for a deletion.
     pub(super) value: Option<Bytes>,
     cause: Cause,
 }
@@ -42,17 +43,17 @@ impl KeyWrite {
     }
 }
 
-/// What an entry has written. A key has one version a revision, so it is here once.
+/// The writes of one entry. Each key appears once, because a key has only one version per revision.
 #[derive(Default)]
 pub(super) struct Written {
     writes: Vec<KeyWrite>,
-    /// The keys of the first so many writes: most entries never ask.
+    /// An index of the keys in `writes`. It is filled lazily, because most entries never query it.
     keys: BTreeSet<Bytes>,
     key_bytes: usize,
     superseded_bytes: usize,
-    /// The keys that it has put since others have ended.
+    /// The keys written by the `on_expiry` puts of other keys.
     pub(super) put_by_ends: BTreeSet<Bytes>,
-    /// How many keys it has counted or sorted, and their bytes.
+    /// The number and size of the keys that the entry has counted or sorted.
     pub(super) scanned: (usize, usize),
 }
 
@@ -63,14 +64,14 @@ impl Written {
         self.keys.contains(key)
     }
 
-    /// Whether the entry may delete or end no more keys that it does not name.
+    /// Returns whether the entry has reached its limit for deleting or expiring unnamed keys.
     pub(super) fn is_full(&self) -> bool {
         self.writes.len() >= UNNAMED_KEYS_MAX
             || self.key_bytes >= UNNAMED_KEY_BYTES_MAX
             || self.superseded_bytes >= UNNAMED_VALUE_BYTES_MAX
     }
 
-    /// All writes. Nothing but [`Written::clear`] may follow.
+    /// Sorts and returns all writes. The next call must be [`WriteSet::clear`].
     pub(super) fn in_key_order(&mut self) -> &[KeyWrite] {
         self.writes.sort_unstable_by(|a, b| a.key.cmp(&b.key));
         &self.writes
@@ -84,22 +85,22 @@ impl Written {
     }
 }
 
-/// The bytes of a key that count for the quota.
+/// Returns the bytes that a key and its value count towards the quota.
 pub(crate) fn size(key: &[u8], value: Option<&[u8]>) -> u64 {
     (key.len() + value.map_or(0, <[u8]>::len)) as u64
 }
 
-/// The current version of a key.
+/// Returns the current version of a key.
 pub(super) fn current(batch: &Batch, key: &[u8]) -> Result<Option<Version>, StoreError> {
     batch.get(&keys::current(key))?.map(|raw| Version::decode(&raw)).transpose()
 }
 
-/// Whether a key with this expiry is in the queue of a lock: it is called `NAME/LEASE`, and is attached to that lease.
+/// Returns whether a key is in a lock's queue, that is, it is named `NAME/LEASE` and attached to that lease.
 pub(crate) fn is_in_lock_queue(key: &[u8], expiry: Option<&Expiry>) -> bool {
     expiry.is_some_and(|expiry| expiry.lease != 0 && key.ends_with(format!("/{}", expiry.lease).as_bytes()))
 }
 
-/// Writes a key at the entry's revision. Its lease, if it has one, lives.
+/// Writes a key at the entry's revision. Its lease, if any, must be live.
 pub(super) fn put(
     batch: &mut Batch,
     key: &Bytes,
@@ -111,8 +112,8 @@ pub(super) fn put(
     let current = keys::current(key);
     let before = batch.get(&current)?;
     let old = before.as_deref().map(VersionRef::decode).transpose()?;
-    // LEASE-7: the creation revision of a lock's key is its fencing token and its place in the queue. A key that leaves or enters the queue
-    // counts as created anew, so that its old token fails and it does not get ahead of the holder.
+    // LEASE-7: the creation revision of a lock key is both its fencing token and its queue position. A key that leaves
+    // or enters the queue counts as newly created, so that its old token fails and it cannot overtake the holder.
     let continued = old.as_ref().filter(|old| {
         batch.state.level < PARTITION_LEVEL
             || failpoint(Failpoint::LockTokensKept)
@@ -136,7 +137,7 @@ pub(super) fn put(
     Ok(())
 }
 
-/// Writes a key that is absent as a backup has it.
+/// Writes a version from a backup unchanged. The key must not exist.
 pub(super) fn restore(batch: &mut Batch, key: &Bytes, version: &Version) {
     let write = KeyWrite { key: key.clone(), value: version.value.clone(), cause: Cause::Request };
     set_current(batch, keys::current(key), None, version, write);
@@ -156,7 +157,7 @@ fn note(batch: &mut Batch, write: KeyWrite) {
     batch.written.writes.push(write);
 }
 
-/// Deletes a key at the entry's revision. Returns whether it was there.
+/// Deletes a key at the entry's revision. Returns whether it existed.
 pub(super) fn delete(batch: &mut Batch, key: &Bytes, cause: Cause) -> Result<bool, StoreError> {
     let revision = batch.state.clock;
     let current = keys::current(key);
@@ -181,17 +182,17 @@ pub(super) fn delete(batch: &mut Batch, key: &Bytes, cause: Cause) -> Result<boo
         by: String::new(),
     };
     let history = keys::history(key, revision);
-    // A deletion is superseded at once: no current version is left.
+    // A deletion counts as superseded immediately, because it leaves no current version.
     batch.add_history(keys::garbage(revision, &history), Bytes::new());
     batch.add_history(history, deletion.encode());
     Ok(true)
 }
 
-/// Removes a key of another partition, whose version is `raw`. That is no change to anybody.
+/// Removes a key that belongs to another partition, without recording a change. `raw` is its encoded version.
 pub(super) fn forget(batch: &mut Batch, key: &[u8], raw: &Bytes) -> Result<(), StoreError> {
     let old = VersionRef::decode(raw)?;
     if raw.len() >= large_bytes() {
-        // Its file learns by the history that it is not used any more (SM-13).
+        // Garbage collection of the history is what releases the value in its value file (SM-13).
         supersede(batch, key, &old, raw, batch.state.clock)?;
     } else {
         uncount(batch, key, &old)?;
@@ -208,19 +209,20 @@ pub(super) fn erase(batch: &mut Batch, key: &[u8], raw: &Bytes) -> Result<(), St
     Ok(())
 }
 
-/// Takes a version that is current no longer out of the bytes, and out of what can end.
+/// Removes a version that is no longer current from the data size and from the expiry or lease index.
 fn uncount(batch: &mut Batch, key: &[u8], old: &VersionRef<'_>) -> Result<(), StoreError> {
-    // SM-5: it was counted when it was written.
+    // SM-5: the version was counted when it was written.
     let left = batch.state.data_bytes.checked_sub(size(key, old.value));
-    batch.state.data_bytes = left.ok_or_else(|| StoreError::Damaged("SM-5: less is counted than is there".into()))?;
+    batch.state.data_bytes = left.ok_or_else(|| StoreError::Damaged("SM-5: the recorded data size is less than the actual size".into()))?;
     if let Some(expiry) = &old.expiry {
         expiry::detach(batch, key, expiry);
     }
     Ok(())
 }
 
-/// Moves the current version into the history. `raw` is its encoding, which stays. Returns whether its key there says when that was: else a
-/// deletion needs a pair of its own.
+/// Moves the current version into the history, with its encoding `raw` unchanged.
+///
+/// Returns whether the history key records the superseding revision. If it does not, a deletion needs a separate pair.
 fn supersede(
     batch: &mut Batch,
     key: &[u8],
@@ -232,7 +234,8 @@ fn supersede(
     batch.written.superseded_bytes += raw.len();
     batch.superseded_bytes += (key.len() + raw.len()) as u64;
     let has_level = batch.state.level > 0;
-    // Merges drop small ones. Large ones are removed one by one, since their files count them (SM-13); releases before level 1 know no others.
+    // Compaction drops small versions. Large ones are removed individually, because value files track their usage
+    // (SM-13). Releases before format level 1 support only individual removal.
     if has_level && raw.len() < large_bytes() {
         let history = keys::superseded(key, old.modified, revision);
         batch.add_history(history, raw.clone());

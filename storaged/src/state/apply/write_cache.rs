@@ -1,39 +1,41 @@
-//! The pairs that were written or read last, so that the next write of a key finds the version that it supersedes without the tree.
+//! A cache of recently written or read pairs, which lets a write find the version that it supersedes without a tree
+//! lookup.
 //!
-//! Invariant SM-11: what is here is what the tree has. So it changes only with batches, and goes when a snapshot replaces the tree.
+//! Invariant SM-11: the cache is consistent with the tree. It therefore changes only with batches, and is discarded
+//! when a snapshot replaces the tree.
 
 use bytes::Bytes;
 use std::collections::HashMap;
 
-/// Bytes that a pair takes besides key and value, about.
+/// Approximate memory overhead of a pair beyond its key and value.
 const PAIR_EXTRA_BYTES: usize = 128;
-/// A value may take such a part of all.
+/// Values larger than `1 / VALUE_DIVISOR` of a generation are not cached.
 const VALUE_DIVISOR: usize = 64;
 
 type Pairs = HashMap<Vec<u8>, Option<Bytes>>;
 
-/// Pairs in two generations. When the younger one is full, the older one is forgotten.
+/// A cache with two generations. When the young generation is full, the old one is evicted.
 pub(crate) struct Recent {
     young: Pairs,
     old: Pairs,
-    /// Bytes of `young`.
+    /// Size of `young`.
     bytes: usize,
     bytes_max: usize,
     is_used: bool,
 }
 
 impl Recent {
-    /// Holds up to so many bytes.
+    /// Creates a cache that holds up to `bytes_max` bytes.
     pub(crate) fn new(bytes_max: usize) -> Recent {
         Recent { young: Pairs::new(), old: Pairs::new(), bytes: 0, bytes_max: bytes_max / 2, is_used: false }
     }
 
-    /// Whether pairs of the key's keyspace are kept: current versions, idempotency keys and leases.
+    /// Returns whether the key is in a cached keyspace: current versions, idempotency keys or leases.
     pub(super) fn keeps(key: &[u8]) -> bool {
         matches!(key.first(), Some(b'd' | b'i' | b'l'))
     }
 
-    /// The value of a key, which `Some(None)` has not; `None`: that is unknown.
+    /// Looks up a key. Returns `None` on a cache miss, and `Some(None)` if the key is known to be absent.
     pub(crate) fn get(&mut self, key: &[u8]) -> Option<Option<Bytes>> {
         if let Some(value) = self.young.get(key) {
             return Some(value.clone());
@@ -43,7 +45,7 @@ impl Recent {
         Some(value)
     }
 
-    /// Notes the value that a key has now.
+    /// Caches the current value of a key.
     pub(crate) fn put(&mut self, key: Vec<u8>, value: Option<Bytes>) {
         self.is_used = true;
         let size = |value: &Option<Bytes>| value.as_ref().map_or(0, Bytes::len);
@@ -76,7 +78,7 @@ impl Recent {
         self.young.is_empty() && self.old.is_empty()
     }
 
-    /// Gives memory back when nothing was written for some calls, and holds up to so many bytes from now on.
+    /// Sets the capacity, and evicts one generation if the cache was not updated since the last call.
     pub(crate) fn shrink(&mut self, bytes_max: usize) {
         self.bytes_max = bytes_max / 2;
         if !std::mem::take(&mut self.is_used) {
@@ -84,10 +86,10 @@ impl Recent {
         }
     }
 
-    /// All pairs, for [`crate::state::store::Store::recount`].
+    /// Returns all cached pairs, for [`crate::state::store::Store::recount`].
     #[cfg(feature = "simulation")]
     pub(crate) fn pairs(&self) -> impl Iterator<Item = (&Vec<u8>, &Option<Bytes>)> {
-        // A pair may be in both: the younger one counts.
+        // If a key is in both generations, the young one takes precedence.
         let old = self.old.iter();
         self.young.iter().chain(old.filter(|(key, _)| !self.young.contains_key(*key)))
     }
@@ -126,7 +128,7 @@ mod tests {
                     recent.forget_old();
                 }
                 recent.put(key.to_vec(), value.clone());
-                // Those that are too large are not kept.
+                // Oversized values are not cached.
                 let known = value != Some(large.clone());
                 assert_eq!(recent.get(key), known.then_some(value));
             }

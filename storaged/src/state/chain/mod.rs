@@ -1,7 +1,8 @@
-//! The chain: a Merkle tree with one leaf for each applied entry, from level 2 on (docs/formats/tamperlock.md).
+//! The chain: a Merkle tree with one leaf per applied entry, from format level 2 on (docs/formats/tamperlock.md).
 //!
-//! It follows from the log alone (TL-1). Its right edge is in the state record, and so in the digest and in each snapshot. Leaves are stored 256
-//! to a pair; the tile that is not full yet stays in memory, and is written back with the state record (SM-8).
+//! The chain depends only on the log (TL-1). Its right edge is part of the state record, and therefore of the digest
+//! and of every snapshot. Leaves are stored in tiles of 256. The last, partial tile stays in memory and is written back
+//! with the state record (SM-8).
 
 mod new_leaves;
 mod proofs;
@@ -23,12 +24,12 @@ use mareedb_trust::tiles::{HEIGHT, WIDTH};
 use serde::{Deserialize, Serialize};
 use std::ops::Bound;
 
-/// Bytes of a whole tile of leaves.
+/// Size of a full tile of leaves.
 const TILE_BYTES: usize = LEAF_BYTES << HEIGHT;
-/// So many tiles are pruned at once.
+/// Maximum number of tiles pruned per call.
 const PRUNE_AT_ONCE: u64 = 4096;
 
-/// What the state record says of the chain.
+/// The part of the chain that is stored in the state record.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Chain {
     /// The log index of leaf 0.
@@ -40,17 +41,17 @@ pub(super) struct Chain {
     pub(super) seal: Option<SealMark>,
 }
 
-/// What a batch adds to the chain.
+/// The leaves and hashes that a batch appends to the chain.
 #[derive(Default)]
 pub(super) struct Added {
     /// Encoded leaves.
     leaves: Vec<u8>,
-    /// Roots of the subtrees that they have completed, where those are stored.
+    /// Roots of the newly completed subtrees, for the heights that are stored.
     hashes: Vec<Change>,
 }
 
 impl Chain {
-    /// A chain whose first leaf will be that of this entry.
+    /// Starts a chain whose first leaf will belong to the entry at `first_index`.
     pub(super) fn begin(first_index: u64, since: Revision) -> Chain {
         Chain { first_index, since, tree: Frontier::default(), seal: None }
     }
@@ -59,7 +60,7 @@ impl Chain {
         Head { size: self.tree.size(), root: self.tree.root() }
     }
 
-    /// Whether it has one leaf for each entry from its first one up to `applied`.
+    /// Returns whether the chain has exactly one leaf for each entry from `first_index` to `applied`.
     pub(super) fn is_complete(&self, applied: u64) -> bool {
         let last_leaf = applied.checked_sub(self.first_index);
         self.tree.is_valid() && last_leaf.is_some() && self.tree.size().checked_sub(1) == last_leaf
@@ -83,23 +84,23 @@ impl Chain {
     }
 }
 
-/// The leaves that a replica has.
+/// The leaves that a replica stores.
 #[derive(Clone, Default)]
 pub(super) struct Leaves {
     /// Tiles before this one are pruned.
     oldest_tile: u64,
-    /// The number of the tile that is not full.
+    /// The number of the last, partial tile.
     open_tile: u64,
-    /// Its encoded leaves.
+    /// The encoded leaves of the open tile.
     open: Vec<u8>,
 }
 
 fn tile_damaged(tile: u64) -> StoreError {
-    StoreError::Damaged(format!("tile {tile} of the chain is not what was written"))
+    StoreError::Damaged(format!("tile {tile} of the chain is corrupt"))
 }
 
 impl Leaves {
-    /// The leaves of a tree with this chain.
+    /// Loads the open tile of `chain` from the tree, and finds the oldest tile.
     pub(super) fn read(pin: &Pin, chain: Option<&Chain>) -> Result<Leaves, StoreError> {
         let Some(chain) = chain else {
             return Ok(Leaves::default());
@@ -115,7 +116,7 @@ impl Leaves {
         Ok(Leaves { oldest_tile: oldest.map_or(open_tile, |(_, number)| number), open_tile, open: open.to_vec() })
     }
 
-    /// The changes that take a tree back to a shorter chain.
+    /// Returns the changes that truncate the stored tiles to the shorter `chain`.
     pub(super) fn cut_back(pin: &Pin, chain: &Chain) -> Result<Changes, StoreError> {
         let (size, mut changes) = (chain.tree.size(), Changes::new());
         for level in 0..u64::BITS / HEIGHT {
@@ -123,7 +124,7 @@ impl Leaves {
             for pair in pin.range(Bound::Included(first.clone()), after_prefix(&first[..2])) {
                 let (key, value) = pair?;
                 let kept = if level == 0 && key == first {
-                    usize::try_from(size % WIDTH).expect("a tile's leaves") * LEAF_BYTES
+                    usize::try_from(size % WIDTH).expect("the leaf count of a tile fits in usize") * LEAF_BYTES
                 } else {
                     0
                 };
@@ -133,12 +134,12 @@ impl Leaves {
         Ok(changes)
     }
 
-    /// The first leaf that is not pruned.
+    /// Returns the first leaf that has not been pruned.
     pub(super) fn oldest(&self) -> u64 {
         self.oldest_tile * WIDTH
     }
 
-    /// The pairs that a batch has to write for what it adds.
+    /// Returns the pairs that a batch must write to store `added`.
     pub(super) fn changes(&self, added: &Added) -> Vec<Change> {
         let mut changes = added.hashes.clone();
         if self.open.len() + added.leaves.len() >= TILE_BYTES {
@@ -150,7 +151,7 @@ impl Leaves {
         changes
     }
 
-    /// To be called when those pairs become visible.
+    /// Appends the leaves. Must be called when the pairs from [`Leaves::changes`] become visible.
     pub(super) fn extend(&mut self, added: &Added) {
         self.open.extend_from_slice(&added.leaves);
         let whole = self.open.len() / TILE_BYTES;
@@ -161,13 +162,13 @@ impl Leaves {
         }
     }
 
-    /// The pair of the open tile, which makes the tree complete (SM-8).
+    /// Returns the pair for the open tile, which a complete tree must contain (SM-8).
     pub(super) fn write_back(&self) -> Option<Change> {
         let key = keys::tile(0, self.open_tile);
         (!self.open.is_empty()).then(|| (key, Some(Bytes::copy_from_slice(&self.open))))
     }
 
-    /// Gives up the oldest tiles, so that about `bytes` stay. Returns their removals.
+    /// Prunes the oldest tiles so that about `bytes` remain. Returns the removals to write.
     pub(super) fn prune(&mut self, bytes: u64) -> Changes {
         let first = self.oldest_tile;
         let kept_from = self.open_tile.saturating_sub(bytes / TILE_BYTES as u64);

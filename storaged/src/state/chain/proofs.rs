@@ -1,4 +1,4 @@
-//! Answers questions to a chain from its stored hashes: roots of earlier sizes, proofs, tiles.
+//! Serves chain queries from the stored hashes: roots at earlier sizes, proofs and tiles.
 
 use super::{Chain, Leaves, TILE_BYTES, tile_damaged};
 use crate::state::error::StoreError;
@@ -15,14 +15,14 @@ use mareedb_trust::merkle::{ProofError, consistency_ranges, inclusion_ranges};
 use mareedb_trust::tiles::{HEIGHT, WIDTH, range_root};
 use std::ops::{Bound, Range};
 
-/// A chain at one moment.
+/// A point-in-time view of a chain.
 pub(crate) struct ChainReader {
     pub(crate) chain: Chain,
     pub(crate) leaves: Leaves,
     pub(crate) pin: Pin,
 }
 
-/// Why there is no answer.
+/// The reason why a query failed.
 enum Failure {
     Question(ChainError),
     Store(StoreError),
@@ -42,12 +42,12 @@ impl From<StoreError> for Failure {
 
 impl From<ProofError> for Failure {
     fn from(error: ProofError) -> Failure {
-        ChainError::Invalid(format!("there is no such proof: {error}")).into()
+        ChainError::Invalid(format!("invalid proof request: {error}")).into()
     }
 }
 
 impl ChainReader {
-    /// The inner error is the asker's.
+    /// Executes a query. The outer error is a storage failure; the inner error is a rejection of the query.
     pub(crate) fn answer(&self, query: ChainQuery) -> Result<Result<ChainAnswer, ChainError>, StoreError> {
         match self.try_answer(query) {
             Ok(answer) => Ok(Ok(answer)),
@@ -96,10 +96,10 @@ impl ChainReader {
         Ok(())
     }
 
-    /// The numbers of a tile's first hashes.
+    /// Returns the positions of the first `width` hashes of a tile.
     fn tile_range(&self, level: u32, tile: u64, width: u64) -> Result<Range<u64>, ChainError> {
         if !(1..=WIDTH).contains(&width) {
-            let why = format!("a tile is 1 to {WIDTH} wide, not {width}");
+            let why = format!("tile width must be 1 to {WIDTH}, got {width}");
             return Err(ChainError::Invalid(why));
         }
         let first = tile.saturating_mul(WIDTH);
@@ -126,7 +126,7 @@ impl ChainReader {
         ranges.iter().map(|range| self.root(range)).collect()
     }
 
-    /// Hashes of one tile, which the chain has reached.
+    /// Reads hashes from a single tile. The chain must already cover them.
     fn hashes(&self, level: u32, numbers: Range<u64>) -> Result<Vec<Hash>, Failure> {
         if level == 0 {
             let leaves = self.read_leaves(numbers)?;
@@ -140,16 +140,16 @@ impl ChainReader {
             hashes.extend(Hash::try_from(&pair?.1[..]));
         }
         if hashes.len() as u64 != numbers.end - numbers.start {
-            let what = format!("hashes {numbers:?} of level {level} of the chain are not all there");
+            let what = format!("some of hashes {numbers:?} at level {level} of the chain are missing");
             return Err(StoreError::Damaged(what).into());
         }
         Ok(hashes)
     }
 
-    /// Encoded leaves of one tile, which the chain has reached.
+    /// Reads encoded leaves from a single tile. The chain must already cover them.
     fn read_leaves(&self, numbers: Range<u64>) -> Result<Bytes, Failure> {
         let tile = numbers.start / WIDTH;
-        let offset = |leaf: u64| usize::try_from(leaf - tile * WIDTH).expect("within a tile");
+        let offset = |leaf: u64| usize::try_from(leaf - tile * WIDTH).expect("an offset within a tile fits in usize");
         let (from, to) = (offset(numbers.start), offset(numbers.end));
         Ok(self.tile(tile)?.slice(from * LEAF_BYTES..to * LEAF_BYTES))
     }
@@ -172,7 +172,8 @@ impl ChainReader {
         Ok(Leaf::decode(&bytes).ok_or_else(|| tile_damaged(number / WIDTH))?)
     }
 
-    /// The leaf of the write with this revision. Revisions never fall from leaf to leaf (LIN-3), and a command's is the first with its own.
+    /// Finds the leaf of the write with this revision. Revisions never decrease from leaf to leaf (LIN-3), and a
+    /// command's leaf is the first with its revision.
     fn find(&self, revision: Revision) -> Result<u64, Failure> {
         let (since, oldest) = (self.chain.since, self.leaves.oldest());
         if revision < since {

@@ -1,4 +1,4 @@
-//! Checks that the stored leaves and hashes of a chain lead to the root that the state record has.
+//! Verifies that the stored leaves and hashes of a chain match the root in the state record.
 
 use super::{Chain, TILE_BYTES};
 use crate::state::keys;
@@ -8,24 +8,26 @@ use mareedb_trust::merkle::{Frontier, root_of};
 use mareedb_trust::tiles::{HEIGHT, WIDTH};
 use std::collections::BTreeMap;
 
-/// Takes the pairs of a chain in key order: leaves, then the hashes of each level.
+/// A verifier that consumes the pairs of a chain in key order: first the leaves, then the hashes of each level.
 #[derive(Clone, Default)]
 pub(crate) struct TilesCheck {
-    /// `None`: no leaves have come; the first ones may be pruned.
+    /// The last tile of leaves seen, if any. The first one need not be tile 0, because of pruning.
     last_tile: Option<u64>,
-    /// Hashes of the leaves of a tile that is not full.
+    /// Leaf hashes of the partial tile.
     open: Vec<Hash>,
-    /// By level and number: hashes that follow from the level below, and have not come yet.
+    /// Hashes computed from the level below that have not been seen yet, by level and number.
     expected: BTreeMap<(u32, u64), Hash>,
-    /// The tree of the hashes of level 1.
+    /// The Merkle tree built from the level 1 hashes.
     tree: Frontier,
 }
 
 impl TilesCheck {
+    /// Verifies the next pair.
+    ///
     /// # Errors
-    /// What is wrong with the pair.
+    /// Returns a description of the problem if the pair is invalid.
     pub(crate) fn add(&mut self, key: &[u8], value: &[u8]) -> Result<(), String> {
-        let (level, number) = keys::parse_tile(key).ok_or("a key of the chain is invalid")?;
+        let (level, number) = keys::parse_tile(key).ok_or("invalid chain key")?;
         let is_right = match (level, Hash::try_from(value)) {
             (0, _) => self.add_leaves(number, value),
             (1, Ok(root)) => self.add_tile_root(number, root),
@@ -36,7 +38,7 @@ impl TilesCheck {
             (true, _) => Ok(()),
             (false, 0) => Err(format!("tile {number} of the chain is invalid")),
             (false, _) => {
-                Err(format!("hash {number} of level {level} of the chain does not follow from what lies below it"))
+                Err(format!("hash {number} at level {level} of the chain does not match the level below"))
             }
         }
     }
@@ -69,7 +71,7 @@ impl TilesCheck {
         follows && of_leaves.is_none_or(|expected| expected == root)
     }
 
-    /// Whether the pairs that have come are all of this chain, but for pruned leaves.
+    /// Returns whether the pairs seen so far form exactly `chain`, apart from pruned leaves.
     pub(crate) fn is_chain(&self, chain: Option<&Chain>) -> bool {
         let mut tree = self.tree.clone();
         self.open.iter().for_each(|leaf| tree.push(*leaf));

@@ -1,7 +1,8 @@
 //! Flushes deletes when the disk has no space for an ordinary flush.
 //!
 //! A delete copies a small value into the history, so a memtable of deletes is as large as the deleted data. This flush
-//! omits what the next merge would drop: expired history and shadowed versions. Little more than tombstones remains.
+//! omits what the next compaction would drop: expired history and shadowed versions. Little more than tombstones
+//! remains.
 
 use super::compaction_horizon::Horizon;
 use super::forced_compaction::pair_bytes;
@@ -13,7 +14,7 @@ use lsm_tree::{AbstractTree, InternalValue, Memtable};
 use std::io;
 use std::sync::Arc;
 
-/// The newest version of each key, without expired history. Earlier reads keep using the memtables (SM-4).
+/// Returns the newest version of each key, without expired history. Earlier reads keep using the memtables (SM-4).
 fn needed_pairs(
     memtables: &[Arc<Memtable>],
     horizon: Horizon,

@@ -1,10 +1,11 @@
-//! Drops superseded versions that no read can ask for any more, without a removal for each (SM-6).
+//! Drops superseded versions that are no longer readable, without writing a tombstone for each (SM-6).
 //!
-//! Merges leave out those whose history key says when they were superseded. Such a pair is written once and never removed, and whichever is
-//! dropped first, a read takes no version beyond its end. Reads that began before go on with an older list of files (SM-4).
+//! A compaction filter drops the versions whose history key records when they were superseded. Such a pair is written
+//! once and never explicitly deleted. The order of drops does not matter, because a read ignores a version past the
+//! revision that superseded it. Reads in progress continue with an older file list (SM-4).
 //!
-//! In the last level merges may never come to them. There a table that has nothing else is dropped as a whole, and a small level with others
-//! is written anew.
+//! Compaction may never reach the last level. There, a table with only expired versions is dropped whole, and a small
+//! level with mixed content is rewritten.
 
 use crate::state::failpoint::{Failpoint, failpoint};
 use crate::state::keys;
@@ -14,24 +15,24 @@ use mareedb_ipc::wire::Revision;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// The keyspaces of which merges drop pairs, each with the first key beyond it: changes, and older versions.
+/// The half-open key ranges that the compaction filter applies to: changes and old versions.
 const SPACES: [(&[u8], &[u8]); 2] = [(b"c", b"d"), (b"h", b"i")];
 
-/// What may be dropped.
+/// The point before which compaction may drop history.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Horizon {
-    /// Versions that were superseded before this revision.
+    /// Versions superseded before this revision may be dropped.
     pub(crate) revision: Revision,
-    /// Batches below this number have superseded no others.
+    /// Batches below this sequence number superseded only versions that may be dropped.
     pub(crate) number: u64,
 }
 
-/// The horizon of a tree, which merges read.
+/// A tree's compaction horizon, shared with its compaction filters.
 #[derive(Clone, Default)]
 pub(super) struct SharedHorizon(Arc<[AtomicU64; 2]>);
 
 impl SharedHorizon {
-    /// Moves it forward.
+    /// Advances the horizon. It never moves backwards.
     pub(super) fn advance(&self, to: Horizon) {
         let [revision, number] = &*self.0;
         revision.fetch_max(to.revision.0, Ordering::Relaxed);
@@ -67,7 +68,7 @@ impl CompactionFilter for Horizon {
 
 impl Horizon {
     pub(super) fn is_behind(&self, key: &[u8]) -> bool {
-        // WATCH-2: a change goes no earlier than the version that it has superseded.
+        // WATCH-2: a change is dropped no earlier than the version that it superseded.
         match keys::parse_changes(key) {
             Some(last) => last < self.revision || failpoint(Failpoint::ChangesEarly),
             None => keys::superseded_at(key).is_some_and(|at| at < self.revision),
@@ -79,14 +80,15 @@ impl Horizon {
         table.get_highest_seqno() < self.number
     }
 
-    /// Whether a table has nothing but versions that may be dropped, or that tombstones of other tables remove.
+    /// Returns whether every version in a table may be dropped or is deleted by a tombstone in another table.
     fn is_empty(&self, table: &Table) -> bool {
         let range = &table.metadata.key_range;
         let is_history = SPACES.iter().any(|(from, to)| range.min()[..] >= **from && range.max()[..] < **to);
         is_history && self.is_after(table) && table.tombstone_count() == 0
     }
 
-    /// The key range of such a table, in which no table lies that is none.
+    /// Returns the key range of a fully expired table, such that all other tables within that range are fully expired
+    /// too.
     pub(super) fn droppable(&self, tables: &[Table]) -> Option<KeyRange> {
         let range = |table: &Table| table.metadata.key_range.clone();
         let mut empty = tables.iter().filter(|table| self.is_empty(table));
@@ -97,7 +99,7 @@ impl Horizon {
         found.map(range)
     }
 
-    /// Whether a table has a version that a merge would drop.
+    /// Returns whether a table contains a version that compaction would drop.
     pub(super) fn would_drop(&self, table: &Table) -> lsm_tree::Result<bool> {
         for pair in SPACES.iter().flat_map(|(from, to)| table.range(UserKey::from(*from)..UserKey::from(*to))) {
             let key = pair?.key;

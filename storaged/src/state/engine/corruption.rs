@@ -1,5 +1,5 @@
-//! Detects a damaged tree, and names the damaged file: the engine checks each block that it reads, but not the list of its files, and its
-//! errors name no file (DUR-2).
+//! Detects corruption in a tree and identifies the damaged file (DUR-2). The engine verifies each block that it reads,
+//! but not its file list, and its errors do not name a file.
 
 use crate::state::error::StoreError;
 use lsm_tree::table::Block;
@@ -10,40 +10,41 @@ use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
 
-/// The list's number u64, its XXH3-128 u128, kind of checksum u8, all little-endian.
+/// Size of the `current` file: the file list's number (u64), its XXH3-128 (u128) and the checksum type (u8), all
+/// little-endian.
 const CURRENT_BYTES: usize = 25;
 const XXH3: u8 = 0;
-/// A table has far fewer sections.
+/// Sanity limit on the sections of a table. A valid table has far fewer.
 const SECTIONS_MAX: u32 = 256;
 
 pub(crate) fn damaged(path: &Path, what: &str) -> StoreError {
     StoreError::Damaged(format!("{}: {what}", path.display()))
 }
 
-/// Compares the list of files that `current` names with its checksum. The list says which tables there are and how to read them: with a
-/// flipped bit a tree could show another state without an error.
+/// Verifies the checksum of the file list that `current` refers to. The list defines which tables exist and how to read
+/// them, so a flipped bit could silently change the state.
 ///
 /// # Errors
-/// Damage, or the disk.
+/// Returns an error if the list is damaged or cannot be read.
 pub(crate) fn check_list(dir: &Path) -> Result<(), StoreError> {
     let (number, sum) = named(dir)?;
     let list = dir.join(format!("v{number}"));
     match fs::read(&list) {
         Ok(bytes) if xxhash_rust::xxh3::xxh3_128(&bytes) == sum => Ok(()),
-        Ok(_) => Err(damaged(&list, "is not what was written")),
-        Err(error) if error.kind() == ErrorKind::NotFound => Err(damaged(&list, "is missing, and 'current' names it")),
+        Ok(_) => Err(damaged(&list, "checksum mismatch")),
+        Err(error) if error.kind() == ErrorKind::NotFound => Err(damaged(&list, "file is missing, but 'current' refers to it")),
         Err(error) => Err(error.into()),
     }
 }
 
-/// Compares a table with the checksum of its whole file.
+/// Verifies the whole-file checksum of a table.
 ///
 /// # Errors
-/// Damage, or the disk.
+/// Returns an error if the table is damaged, missing or cannot be read.
 pub(crate) fn check_table(path: &Path, checksum: u128) -> Result<(), StoreError> {
     let mut file = match fs::File::open(path) {
         Err(error) if error.kind() == ErrorKind::NotFound => {
-            return Err(damaged(path, "is missing"));
+            return Err(damaged(path, "file is missing"));
         }
         file => BufReader::with_capacity(256 << 10, file?),
     };
@@ -56,20 +57,20 @@ pub(crate) fn check_table(path: &Path, checksum: u128) -> Result<(), StoreError>
     if hasher.digest128() == checksum {
         return Ok(());
     }
-    // Blocks follow each other, each with a checksum, and some bytes that are no block come last.
+    // Locate the damage. A table is a sequence of checksummed blocks followed by a trailer.
     let (bytes, mut sound) = (file.stream_position()?, 0);
     file.rewind()?;
     while Block::from_reader(&mut file, CompressionType::None).is_ok() {
         sound = file.stream_position()?;
     }
-    let what = format!("is not what was written, from byte {sound} of {bytes} on");
+    let what = format!("checksum mismatch from byte {sound} of {bytes} onwards");
     Err(damaged(path, &what))
 }
 
-/// The tables that the list of a tree names, each with the checksum of its file. The tree need not open.
+/// Returns the tables in a tree's file list with their checksums. This works even if the tree cannot be opened.
 ///
 /// # Errors
-/// The list is damaged, or the disk.
+/// Returns an error if the list is damaged or cannot be read.
 pub(crate) fn listed_tables(dir: &Path) -> Result<Vec<(PathBuf, u128)>, StoreError> {
     fn next<const N: usize>(section: &mut impl Read) -> std::io::Result<[u8; N]> {
         let mut bytes = [0; N];
@@ -79,10 +80,10 @@ pub(crate) fn listed_tables(dir: &Path) -> Result<Vec<(PathBuf, u128)>, StoreErr
     let list = dir.join(format!("v{}", named(dir)?.0));
     let archive = sfa::Reader::new(&list).map_err(|error| store_error(error.into(), &list))?;
     let section = archive.toc().section(b"tables");
-    let section = section.ok_or_else(|| damaged(&list, "names no tables"))?;
+    let section = section.ok_or_else(|| damaged(&list, "the 'tables' section is missing"))?;
     let section = &mut section.buf_reader(&list)?;
     let mut tables = Vec::new();
-    // As the engine writes it: levels, their runs, and of each table id, kind of checksum, checksum and a sequence number.
+    // The engine writes levels, their runs, and for each table its id, checksum type, checksum and a sequence number.
     for _level in 0..u8::from_le_bytes(next(section)?) {
         for _run in 0..u8::from_le_bytes(next(section)?) {
             for _table in 0..u32::from_le_bytes(next(section)?) {
@@ -97,13 +98,16 @@ pub(crate) fn listed_tables(dir: &Path) -> Result<Vec<(PathBuf, u128)>, StoreErr
     Ok(tables)
 }
 
-/// Checks that no listed table claims too many sections. The engine takes memory for them before it looks at their checksum, and
-/// so one flipped bit would end the process at each start. All other faults it finds itself.
+/// Checks that no listed table claims too many sections.
+///
+/// The engine allocates memory for the sections before it verifies their checksum, so one flipped bit would abort the
+/// process on every start. The engine detects all other corruption itself.
 ///
 /// # Errors
-/// Damage, or the disk.
+/// Returns an error if such a table is damaged or cannot be read.
 pub(super) fn check_section_counts(dir: &Path) -> Result<(), StoreError> {
-    // A table ends with place and length of its list of sections, which begins with four letters and their count.
+    // A table ends with the offset and length of its section list, which starts with a four-byte magic and the section
+    // count.
     let is_too_large = |path: &Path| -> std::io::Result<bool> {
         let file = fs::File::open(path)?;
         let bytes = file.metadata()?.len();
@@ -120,42 +124,42 @@ pub(super) fn check_section_counts(dir: &Path) -> Result<(), StoreError> {
     Ok(())
 }
 
-/// Names the table for which the engine cannot open a tree: its error does not.
+/// Adds the name of the damaged table to an error from opening a tree. The engine's error does not include it.
 pub(super) fn open_error(error: StoreError, dir: &Path) -> StoreError {
     let StoreError::Damaged(damage) = error else {
         return error;
     };
     let tables = listed_tables(dir).unwrap_or_default();
     match tables.iter().find(|(path, _)| !path.exists()) {
-        Some((missing, _)) => damaged(missing, "is missing"),
+        Some((missing, _)) => damaged(missing, "file is missing"),
         None => StoreError::Damaged(with_table(damage, tables)),
     }
 }
 
-/// The number and the checksum of the list that `current` names.
+/// Returns the number and checksum of the file list that `current` refers to.
 ///
 /// # Errors
-/// `current` is damaged, or the disk.
+/// Returns an error if `current` is damaged, missing or cannot be read.
 pub(crate) fn named(dir: &Path) -> Result<(u64, u128), StoreError> {
     let current = dir.join("current");
     let bytes = match fs::read(&current) {
         Err(error) if error.kind() == ErrorKind::NotFound => {
-            return Err(damaged(&current, "is missing"));
+            return Err(damaged(&current, "file is missing"));
         }
         read => read?,
     };
     if bytes.len() != CURRENT_BYTES || bytes[CURRENT_BYTES - 1] != XXH3 {
-        return Err(damaged(&current, "is not what was written"));
+        return Err(damaged(&current, "file is corrupt"));
     }
-    let number = u64::from_le_bytes(bytes[..8].try_into().expect("eight bytes"));
-    let sum = u128::from_le_bytes(bytes[8..24].try_into().expect("sixteen bytes"));
+    let number = u64::from_le_bytes(bytes[..8].try_into().expect("the slice has 8 bytes"));
+    let sum = u128::from_le_bytes(bytes[8..24].try_into().expect("the slice has 16 bytes"));
     Ok((number, sum))
 }
 
-/// Converts an error of the engine: either the disk failed, or the tree in `path` is damaged.
+/// Classifies an engine error as either a disk failure or damage to the tree in `path`.
 pub(super) fn store_error(error: lsm_tree::Error, path: &Path) -> StoreError {
     match error {
-        // These are damage: a file is missing, or holds impossible offsets and lengths.
+        // These kinds indicate damage: a file is missing, or contains invalid offsets or lengths.
         lsm_tree::Error::Io(error)
             if !matches!(
                 error.kind(),
@@ -168,8 +172,8 @@ pub(super) fn store_error(error: lsm_tree::Error, path: &Path) -> StoreError {
     }
 }
 
-/// Converts an error of an open tree. If it is damage, all tables are read to find the damaged one; since that takes long, the result is kept
-/// in `first` for later errors.
+/// Converts an engine error from an open tree. On damage, it reads all tables to find the damaged one. That is slow, so
+/// the result is cached in `first_damage`.
 pub(super) fn tree_error(error: lsm_tree::Error, tree: &AnyTree, dir: &Path, first: &OnceLock<String>) -> StoreError {
     match store_error(error, dir) {
         StoreError::Damaged(damage) => {
@@ -180,7 +184,7 @@ pub(super) fn tree_error(error: lsm_tree::Error, tree: &AnyTree, dir: &Path, fir
 }
 
 fn with_table(damage: String, tables: Vec<(PathBuf, u128)>) -> String {
-    // Not one that was merged and removed since, or cannot be read, which is another error.
+    // Skip tables that a compaction has since removed. An unreadable table is a different error and is skipped too.
     for (path, checksum) in tables.iter().filter(|(path, _)| path.exists()) {
         if let Err(StoreError::Damaged(what)) = check_table(path, *checksum) {
             return format!("{what} ({damage})");
@@ -189,7 +193,7 @@ fn with_table(damage: String, tables: Vec<(PathBuf, u128)>) -> String {
     damage
 }
 
-/// The tables of an open tree, each with the checksum of its file, and the number of their list.
+/// Returns the number of an open tree's file list, and its tables with their checksums.
 pub(super) fn tables_of(tree: &AnyTree) -> (u64, Vec<(PathBuf, u128)>) {
     let version = tree.current_version();
     let tables = version.iter_tables();

@@ -1,7 +1,8 @@
-//! Frees a few tables at a time: their live pairs are written again as new versions, and the tables are then dropped.
+//! Frees a few tables at a time by rewriting their live pairs as new versions and then dropping the tables.
 //!
-//! lsm-tree cannot merge tables of the caller's choice, because the argument types of `CompactionStrategy::choose` are private. It can drop
-//! all tables that lie within a key range, so an evacuation covers one table and all others within its range.
+//! lsm-tree cannot compact tables of the caller's choice, because the argument types of `CompactionStrategy::choose`
+//! are private. It can drop all tables that lie within a key range, so an evacuation covers one table and all others
+//! within its range.
 
 use super::forced_compaction::pair_bytes;
 use super::{Engine, Lsm};
@@ -9,7 +10,8 @@ use crate::state::error::StoreError;
 use lsm_tree::{AbstractTree, InternalValue, KeyRange, Table};
 use xxhash_rust::xxh3::xxh3_64;
 
-/// The most table bytes in one evacuation. A table that spans more is small compared with the tables below it, which are evacuated first.
+/// Maximum size of the tables in one evacuation. A table that spans more is small compared with the tables below it,
+/// which are evacuated first.
 const BYTES_MAX: u64 = 320 << 20;
 /// The approximate number of pairs that are looked up to estimate how much of the tables is dead.
 const SAMPLES: u64 = 2_000;
@@ -20,14 +22,14 @@ const FIXED_KEYS: (&[u8], &[u8]) = (b"s", b"w");
 pub(crate) struct Evacuation {
     range: KeyRange,
     tables: Vec<Table>,
-    /// The tables that overlap the range and stay.
+    /// The tables that overlap the range but are not dropped.
     neighbours: Vec<Table>,
-    /// The number of merges that had started when the tables were listed.
+    /// The number of compactions that had started when the tables were listed.
     merges: u64,
 }
 
 impl Lsm {
-    /// The ids of all tables, from the newest level to the oldest.
+    /// Returns the ids of all tables, from the newest level to the oldest.
     pub(crate) fn table_ids(&self) -> Vec<u64> {
         self.tree.current_version().iter_tables().map(Table::id).collect()
     }
@@ -90,7 +92,7 @@ impl Lsm {
         Ok(false)
     }
 
-    /// Writes the live ones of `pairs` into the memtable, and returns their size. No other batch may be written meanwhile.
+    /// Copies the live pairs into the memtable and returns their size. No other batch may be written concurrently.
     pub(crate) fn copy_live(&self, plan: &Evacuation, pairs: &[InternalValue]) -> Result<u64, StoreError> {
         let (number, mut bytes) = (self.take_number(), 0);
         for pair in pairs {
@@ -103,12 +105,13 @@ impl Lsm {
                 }
             }
         }
-        // This tombstone of an unused key makes the table with the copies reach beyond the range that is dropped.
+        // This tombstone for an unused key extends the new table beyond the range that will be dropped.
         self.remove(FIXED_KEYS.0.to_vec(), number);
         Ok(bytes)
     }
 
-    /// Drops the planned tables, after all copies were flushed. Returns `false` if a merge or a flush has invalidated the plan.
+    /// Drops the planned tables. All copies must have been flushed. Returns `false` if a compaction or flush has
+    /// invalidated the plan.
     pub(crate) fn drop_evacuated(&self, plan: Evacuation) -> Result<bool, StoreError> {
         let mut merges = self.merging.lock();
         let _no_flush = self.tree.get_flush_lock();

@@ -1,4 +1,5 @@
-//! Merges that a cleanup requests although no level has reached its target size. They need free space only for what they keep.
+//! Compactions that a cleanup forces before any level has reached its target size. They need free space only for the
+//! data that they retain.
 
 use super::compaction_policy::L1_BYTES;
 use super::{Engine, Lsm, Merges};
@@ -8,16 +9,16 @@ use lsm_tree::compaction::PullDown;
 use std::ops::Bound;
 use std::sync::Arc;
 
-/// The size of each table, as in the engine's own merges.
+/// Target table size, as in the engine's own compactions.
 const TABLE_BYTES: u64 = 64 << 20;
 
-/// An upper estimate of the bytes that a pair takes in a table.
+/// Returns an upper estimate of a pair's size in a table.
 pub(super) fn pair_bytes(key: &[u8], value: &[u8]) -> u64 {
     (key.len() + value.len() + 24) as u64
 }
 
 impl Lsm {
-    /// Merges all tables. Returns whether the disk had space for that.
+    /// Compacts all tables. Returns `false` if there is not enough disk space.
     pub(crate) fn merge_all(&self, watermark: u64) -> Result<bool, StoreError> {
         let merges = &mut self.merging.lock();
         if self.check_room(self.disk_bytes()).is_err() && self.check_cleanup_space(self.live_bytes()?).is_err() {
@@ -26,12 +27,13 @@ impl Lsm {
         self.merge_with(merges, |tree| tree.major_compact(TABLE_BYTES, watermark)).map(|_| true)
     }
 
-    /// Merges level 0 into a small level below it, which drops the expired history of recent deletes. Returns whether it merged.
+    /// Compacts level 0 into a small level below it, which drops the expired history of recent deletes. Returns whether
+    /// a compaction ran.
     pub(crate) fn merge_newest(&self, watermark: u64) -> Result<bool, StoreError> {
         self.merge_level_zero(&mut self.merging.lock(), watermark)
     }
 
-    /// Merges level 0 into the first level that has tables if that is small, and otherwise into a new level above it.
+    /// Compacts level 0 into the first non-empty level if that is small, and otherwise into a new level above it.
     pub(super) fn merge_level_zero(&self, merges: &mut Merges<'_>, watermark: u64) -> Result<bool, StoreError> {
         let levels = self.levels();
         let mut below = (0u8..).zip(&levels).skip(1);
@@ -49,7 +51,7 @@ impl Lsm {
         self.merge_by(merges, Arc::new(PullDown(0, target)), watermark)
     }
 
-    /// Estimates the output of a merge of all tables by reading all pairs.
+    /// Estimates the output size of a full compaction by reading all pairs.
     fn live_bytes(&self) -> Result<u64, StoreError> {
         let (horizon, mut bytes) = (self.horizon.get(), 0);
         for pair in self.range(Bound::Unbounded, Bound::Unbounded, u64::MAX) {

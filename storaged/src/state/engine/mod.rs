@@ -1,10 +1,12 @@
-//! The adapter to the storage engine lsm-tree, of which it uses an ordered map with numbered versions (sequence numbers), and merges that
-//! leave out what nobody reads any more ([`compaction_horizon`]).
+//! The adapter to the lsm-tree storage engine. The store uses it as an ordered map versioned by sequence numbers, with
+//! a compaction filter that drops expired history ([`compaction_horizon`]).
 //!
-//! lsm-tree numbers its file lists from the counter that it is configured with, and a read at number S sees the newest list
-//! numbered below S. Batches therefore take their numbers from that same counter (SM-4): with numbers of their own, a tree
-//! that was flushed and merged more often than written showed an old list, without what was applied since.
-//! `drop_range` brings deleted keys back when it drops their tombstones: so it gets only tables whose tombstones are not needed.
+//! lsm-tree numbers its file lists from the counter that it is configured with, and a read at sequence number S uses
+//! the newest list numbered below S. Batches must therefore use the same counter (SM-4). With a separate one, a tree
+//! that is flushed and compacted more often than it is written would serve an old list and miss recent writes.
+//!
+//! `drop_range` resurrects deleted keys if it drops their tombstones, so it is used only on tables whose tombstones are
+//! not needed.
 
 mod cleanup_flush;
 pub(super) mod compaction_horizon;
@@ -40,71 +42,72 @@ pub(super) type Pairs = Box<dyn Iterator<Item = Result<Pair, StoreError>>>;
 /// Raw keys.
 pub(super) type Keys = Box<dyn Iterator<Item = Result<Vec<u8>, StoreError>>>;
 
-/// What a read of one moment sees: the pairs between two bounds.
+/// A point-in-time view that returns the pairs between two bounds.
 pub(super) type Held = Box<dyn Fn(Bound<Vec<u8>>, Bound<Vec<u8>>) -> Pairs + Send + Sync>;
 
-/// From so many runs of level 0 on a flush merges first. Each flush makes one, merges may come later than flushes, and with 256 runs the
-/// engine would write a file list that cannot be read: it stores their number as one byte.
+/// Number of level 0 runs at which a flush compacts first. Each flush adds a run, and compaction can lag behind. The
+/// engine stores the run count in one byte, so 256 runs would make its file list unreadable.
 const RUNS_MAX: usize = 128;
-/// Bytes of the longest key that the engine takes.
+/// Maximum key length that the engine accepts.
 pub(super) const KEY_BYTES_MAX: usize = u16::MAX as usize;
-// With a longer key, whether it is written, read or only a bound, the engine panics.
+// The engine panics on a longer key, whether it is written, read or used as a bound.
 const _: () = assert!(2 * keys::BOUND_BYTES_MAX + keys::EXTRA_BYTES <= KEY_BYTES_MAX);
 
-/// Free bytes that flushes and merges leave to the log, since no write succeeds without it.
+/// Free space that flushes and compactions leave for the log, which every write needs.
 pub(super) const RESERVE_BYTES: u64 = 16 << 20;
-/// What the store needs of an engine. A read at a number sees only versions below it.
+/// The storage engine interface. A read at a sequence number sees only the versions below it.
 pub(super) trait Engine: Send + Sync {
-    /// Takes the next number from the counter.
+    /// Allocates the next sequence number.
     fn take_number(&self) -> u64;
-    /// The number that [`Engine::take_number`] would return.
+    /// Returns the sequence number that [`Engine::allocate_seqno`] would allocate next.
     fn next_number(&self) -> u64;
     /// Writes a version into the memtable. The key has 1 to [`KEY_BYTES_MAX`] bytes.
     fn insert(&self, key: Vec<u8>, value: &[u8], number: u64);
-    /// Writes a deletion into the memtable.
+    /// Writes a tombstone into the memtable.
     fn remove(&self, key: Vec<u8>, number: u64);
-    /// The newest version below `number`. The value may keep the whole block in memory that it was read from.
+    /// Returns the newest version below `seqno`. The value may keep its whole block in memory.
     fn get(&self, key: &[u8], number: u64) -> Result<Option<Bytes>, StoreError>;
-    /// The number of the newest version below `number`.
+    /// Returns the sequence number of the newest version below `seqno`.
     fn written_at(&self, key: &[u8], number: u64) -> Result<Option<u64>, StoreError>;
-    /// The newest versions below `number`, in key order.
+    /// Returns the newest version below `seqno` of each key in the range, in key order.
     fn range(&self, from: Bound<Vec<u8>>, to: Bound<Vec<u8>>, number: u64) -> Pairs;
-    /// Their keys, the last one first.
+    /// Returns the keys in the range that are visible at `seqno`, in descending order.
     fn keys_backwards(&self, from: Vec<u8>, to: Bound<Vec<u8>>, number: u64) -> Keys;
-    /// Keeps what a read at `number` sees, whatever watermarks are given later.
+    /// Returns a view at `seqno` that stays valid regardless of later watermarks.
     fn hold(&self, number: u64) -> Held;
-    /// Seals the memtable and begins a new one.
+    /// Seals the active memtable and starts a new one.
     fn rotate(&self);
-    /// Checks that the disk has room for a flush, and for so many bytes besides.
+    /// Checks that the disk has space for a flush plus `extra_bytes`.
     fn check_flush(&self, more: u64) -> Result<(), StoreError>;
-    /// Writes sealed memtables to files, durably; on an error they stay in memory. No read will come below `watermark`.
+    /// Durably writes the sealed memtables to tables. On error they stay in memory. No later read may be below
+    /// `watermark`.
     fn flush(&self, watermark: u64) -> Result<(), StoreError>;
-    /// Merges files; returns whether there was anything to merge. No read will come below `watermark`.
+    /// Runs one compaction and returns whether there was any work. No later read may be below `watermark`.
     fn compact(&self, watermark: u64) -> Result<bool, StoreError>;
-    /// Writes a new list of the same files. That removes the lists that are older than the newest one below `watermark`, and the files that
-    /// only they name.
+    /// Writes a new file list with unchanged content. This removes the lists older than the newest one below
+    /// `watermark`, and the files that only they refer to.
     fn renew_list(&self, watermark: u64) -> Result<(), StoreError>;
-    /// Whether there are files that only older lists name, or large memtables that only they hold.
+    /// Returns whether any files or large memtables are kept alive only by older file lists.
     fn has_replaced(&self) -> bool;
-    /// From here on merges may drop what is behind this horizon (SM-6).
+    /// Allows compactions to drop the history before `horizon` (SM-6).
     fn set_horizon(&self, horizon: Horizon);
-    /// Bytes of the files whose old versions may all be dropped with this horizon, and not yet with the present one.
+    /// Returns the size of the tables whose old versions have all expired at `horizon`, but not at the current horizon.
     fn more_expired(&self, horizon: Horizon) -> u64;
-    /// Bytes of the tree's files.
+    /// Returns the total size of the tree's files.
     fn disk_bytes(&self) -> u64;
-    /// The number of the present list of files, and its tables, each with the checksum of its file.
+    /// Returns the number of the current file list, and its tables with their checksums.
     fn list(&self) -> (u64, Vec<(PathBuf, u128)>);
-    /// Links the present tables into another tree's directory, with their list.
+    /// Hard-links the current tables into another tree's directory, and copies the file list.
     fn link_into(&self, dir: &Path) -> Result<(), StoreError>;
-    /// The underlying tree, for the operations of [`super::replica::compaction::cleanup`].
+    /// Returns the underlying tree, for the operations of [`super::replica::compaction::cleanup`].
     fn lsm(&self) -> &Lsm;
 }
 
-/// Gives a file a second name, or copies it durably where the file system allows none.
+/// Hard-links `file` into `dir`, or copies it durably if the file system does not allow the link.
 pub(super) fn link(file: &Path, dir: &Path) -> io::Result<()> {
     let to = dir.join(file.file_name().unwrap_or_default());
     std::fs::hard_link(file, &to).or_else(|error| {
-        tracing::warn!(%error, file = %file.display(), "a file cannot be linked, and is copied: writes wait meanwhile");
+        tracing::warn!(%error, file = %file.display(), "cannot hard-link the file; copying it instead, which blocks writes");
         write_file(&to, &mut std::fs::File::open(file)?)
     })
 }
@@ -115,29 +118,29 @@ fn write_file(path: &Path, content: &mut impl io::Read) -> io::Result<()> {
     file.sync_all()
 }
 
-/// Keeps other merges out, and counts them.
+/// A guard that excludes other compactions and holds the compaction counter.
 type Merges<'a> = MutexGuard<'a, u64>;
 
-/// An lsm-tree.
+/// The [`Engine`] implementation backed by lsm-tree.
 pub(super) struct Lsm {
     tree: AnyTree,
     numbers: SequenceNumberCounter,
     dir: PathBuf,
-    /// It is unknown which list of files is durable.
+    /// Set when a failed write has left it unknown which file list is durable.
     unsettled: AtomicBool,
-    /// How many merges have begun. Locked during a merge.
+    /// The number of compactions started. Locked during a compaction.
     merging: Mutex<u64>,
     replaced: ReplacedFiles,
     horizon: SharedHorizon,
-    /// Merges would drop nothing of tables of the last level that are numbered below this.
+    /// Last-level tables with a lower id contain nothing that a compaction would drop.
     renewed: AtomicU64,
-    /// Whether an older list holds a large memtable that is in a file by now.
+    /// Whether an older file list keeps a large, already flushed memtable alive.
     holds_flushed: AtomicBool,
     /// The sealed memtables, which lsm-tree does not expose.
     sealed: Mutex<Vec<Arc<Memtable>>>,
-    /// Bytes of the open memtable at the last look.
+    /// Size of the active memtable at the last check.
     last_active: AtomicU64,
-    /// Gives the free bytes of the directory's disk.
+    /// Returns the free space on the directory's disk.
     free_bytes: fn(&Path) -> io::Result<u64>,
     /// The first damage that was found.
     damage: Arc<OnceLock<String>>,
@@ -148,7 +151,7 @@ fn unsettled(dir: &Path, what: &str) -> StoreError {
 }
 
 impl Lsm {
-    /// Lets a test set the free bytes of the disk.
+    /// Overrides the free disk space in tests.
     #[cfg(test)]
     pub(super) fn with_free_bytes(mut self, free_bytes: fn(&Path) -> io::Result<u64>) -> Lsm {
         self.free_bytes = free_bytes;
@@ -158,17 +161,18 @@ impl Lsm {
     /// Opens the tree in `dir`, or creates an empty one there.
     ///
     /// # Errors
-    /// The disk, or damage.
+    /// Returns an error if the tree is damaged or disk I/O fails.
     pub(super) fn open(dir: &Path, cache: Arc<Cache>) -> Result<Lsm, StoreError> {
         corruption::check_section_counts(dir)?;
         let numbers = SequenceNumberCounter::new(1);
-        // lsm-tree's own visible number is not used (SM-1).
+        // lsm-tree's own visible sequence number is not used (SM-1).
         let unused = SequenceNumberCounter::default();
         let horizon = SharedHorizon::default();
         let tree = lsm_tree::Config::new(dir, numbers.clone(), unused)
             .use_cache(cache)
-            // The cache has four shards a core, and does not keep a block that is larger than a shard: so filters and indexes are
-            // partitioned, too. Those of level 0 are small and stay in memory, as do unpartitioned ones that an earlier version wrote.
+            // The cache has four shards per core and rejects blocks larger than a shard, so filters and indexes are
+            // partitioned. Those of level 0 are small and stay pinned in memory, as do unpartitioned ones written by an
+            // earlier version.
             .filter_block_partitioning_policy(PinningPolicy::new([false, true]))
             .index_block_partitioning_policy(PinningPolicy::new([false, true]))
             .filter_block_pinning_policy(PinningPolicy::all(true))
@@ -197,11 +201,13 @@ impl Lsm {
         })
     }
 
-    /// Runs a call that writes files. If it fails after `current` names the new list, the engine still goes on from the list before, and
-    /// would write the next one over the file that is named. So nothing is written any more until the tree is opened anew.
+    /// Runs an engine call that writes files.
+    ///
+    /// If the call fails after `current` refers to the new file list, the engine continues from the previous list and
+    /// would overwrite the referenced file. All further writes therefore fail until the tree is reopened.
     fn write(&self, write: impl FnOnce(&AnyTree) -> lsm_tree::Result<()>) -> Result<(), StoreError> {
         if self.unsettled.load(Ordering::Acquire) {
-            return Err(unsettled(&self.dir, "an earlier write"));
+            return Err(unsettled(&self.dir, "an earlier write failed"));
         }
         let Err(error) = self.map_error(write(&self.tree)) else {
             return Ok(());
@@ -211,18 +217,18 @@ impl Lsm {
             return Err(error);
         }
         self.unsettled.store(true, Ordering::Release);
-        // A fault of the disk stays when the tree is opened again.
+        // Reopening the tree would not fix a disk fault.
         if matches!(&error, StoreError::Io(error) if disk_error::is_fault(error)) {
             return Err(error);
         }
         Err(unsettled(&self.dir, &error.to_string()))
     }
 
-    /// Checks before a write that the disk has room for so many bytes: a write that fails half-way leaves files, which take the room that is
-    /// missing.
+    /// Checks that the disk has space for a write of `bytes`. A write that fails halfway leaves partial files, which
+    /// use up the remaining space.
     ///
     /// # Errors
-    /// There is no room, or the disk.
+    /// Returns an error if free space is insufficient or cannot be determined.
     fn check_room(&self, bytes: u64) -> Result<(), StoreError> {
         self.check_free(bytes.saturating_add(RESERVE_BYTES))
     }
@@ -248,7 +254,7 @@ impl Lsm {
         if result.is_ok() {
             self.sealed.lock().clear();
         } else if let Some(now) = self.merging.try_lock()
-            // The input tables of a merge that ran meanwhile are no longer listed, but may still be read.
+            // The input tables of a concurrent compaction are no longer listed, but may still be read.
             && merges == Some(*now)
         {
             self.remove_partial_tables(first);
@@ -266,38 +272,39 @@ impl Lsm {
         levels.collect()
     }
 
-    /// The number of tables of each level.
+    /// Returns the number of tables in each level.
     #[cfg(test)]
     pub(super) fn tables(&self) -> Vec<usize> {
         self.levels().iter().map(|level| level.tables).collect()
     }
 
-    /// Removes the tables that a failed flush or merge has left, numbered from `first` on. The caller makes sure that nobody else has made a
-    /// table since, or makes one now.
+    /// Removes the tables left by a failed flush or compaction, starting at id `first`. The caller must ensure that no
+    /// other thread has created a table since, or is creating one.
     fn remove_partial_tables(&self, first: u64) {
         if self.unsettled.load(Ordering::Acquire) {
-            // The list that is durable may name them.
+            // The durable file list may refer to these tables.
             return;
         }
         let version = self.tree.current_version();
         let named: BTreeSet<u64> = version.iter_tables().map(|table| table.id()).collect();
         for table in (first..self.tree.next_table_id()).filter(|table| !named.contains(table)) {
-            // If that fails, the next start removes it.
+            // If the removal fails, the next start cleans up.
             let _ = std::fs::remove_file(self.dir.join("tables").join(table.to_string()));
         }
     }
 
     fn merge(&self, merges: &mut Merges<'_>, watermark: u64) -> Result<bool, StoreError> {
-        // First, since a full disk may need their room.
+        // Remove obsolete files first, because a full disk may need their space.
         self.replaced.remove_unlisted(&self.tree);
-        // A small merge is not postponed if there may be no space for it later, when it is half as large again.
+        // Do not postpone a small compaction if it may no longer fit on the disk once it has grown by half.
         if let Some(bytes) = postponed_bytes(&self.levels())
             && (self.check_room(2 * bytes).is_ok() || self.check_room(bytes).is_err())
         {
             return Ok(false);
         }
         match self.merge_leveled(merges, Leveled::default(), watermark) {
-            // Level 0 must not pile up behind a merge that is too large for the disk: flushes would stop, and with them all cleanups.
+            // Level 0 must not pile up behind a compaction that is too large for the disk: flushes would stop, and with
+            // them all cleanups.
             Err(error) if error.is_disk_full() && self.tree.l0_run_count() >= L0_RUNS => {
                 self.check_room(self.levels()[0].bytes)?;
                 if self.merge_level_zero(merges, watermark)? { Ok(true) } else { Err(error) }
@@ -306,10 +313,10 @@ impl Lsm {
         }
     }
 
-    /// Runs the merge that `strategy` chooses, at whatever level, if the disk has space for a copy of its input.
+    /// Runs the compaction that `strategy` chooses, at any level, if the disk has space for a copy of its input.
     fn merge_leveled(&self, merges: &mut Merges<'_>, strategy: Leveled, watermark: u64) -> Result<bool, StoreError> {
         let version = self.tree.current_version();
-        // The last argument lists the tables of running merges, and `merges` guarantees that there are none.
+        // The last argument lists the tables of running compactions, and the guard ensures that there are none.
         match strategy.choose(&version, self.tree.tree_config(), &Default::default()) {
             Choice::DoNothing => return Ok(false),
             Choice::Merge(input) => {
@@ -346,7 +353,7 @@ impl Lsm {
         merged
     }
 
-    /// Drops a table that holds nothing but what is behind the horizon. Returns whether there was one.
+    /// Drops a table that contains only expired history. Returns whether there was one.
     fn drop_expired(&self, merges: &mut Merges<'_>) -> Result<bool, StoreError> {
         // A flush could add a table within the range.
         let _no_flush = self.tree.get_flush_lock();
@@ -361,8 +368,8 @@ impl Lsm {
         self.replaced.keep_during(&self.tree, dropping)
     }
 
-    /// Writes the last level anew if it is small and merges would drop something of it: while nothing is written none would come. Returns
-    /// whether it did.
+    /// Rewrites the last level if it is small and contains expired history, since an idle tree never compacts it.
+    /// Returns whether it was rewritten.
     fn renew_last(&self, merges: &mut Merges<'_>, watermark: u64) -> Result<bool, StoreError> {
         let horizon = self.horizon.get();
         let version = self.tree.current_version();
@@ -474,13 +481,13 @@ impl Engine for Lsm {
     fn flush(&self, watermark: u64) -> Result<(), StoreError> {
         while self.tree.l0_run_count() >= RUNS_MAX {
             let mut merges = self.merging.lock();
-            // Whoever held the lock has merged them.
+            // The previous lock holder may have compacted the runs already.
             if self.tree.l0_run_count() < RUNS_MAX {
                 break;
             }
             if !self.merge(&mut merges, watermark)? {
                 return Err(StoreError::Refused(format!(
-                    "{}: {} runs wait to be merged, and are not",
+                    "{}: compaction is making no progress, with {} runs waiting in level 0",
                     self.dir.display(),
                     self.tree.l0_run_count()
                 )));
@@ -495,14 +502,14 @@ impl Engine for Lsm {
 
     fn compact(&self, watermark: u64) -> Result<bool, StoreError> {
         let merges = &mut self.merging.lock();
-        // First, since it needs no room.
+        // Drop expired tables first, because that needs no free space.
         Ok(self.drop_expired(merges)? || self.merge(merges, watermark)? || self.renew_last(merges, watermark)?)
     }
 
     fn renew_list(&self, watermark: u64) -> Result<(), StoreError> {
-        // Moves an empty level to itself: that changes nothing and writes a list. Without an empty level the next flush writes one. Not
-        // level 0: flushes may fill it before it is moved, with tables that overlap, which a move does not allow. To the levels below
-        // only merges add tables, and the lock keeps those out.
+        // Moving an empty level onto itself changes nothing but writes a file list. If no level is empty, the next
+        // flush writes one. Level 0 is unsuitable: concurrent flushes could fill it with overlapping tables, which
+        // cannot be moved. Only compactions add tables to lower levels, and the lock excludes them.
         self.holds_flushed.fetch_and(self.tree.sealed_memtable_count() > 0, Ordering::Relaxed);
         let _one = self.merging.lock();
         let version = self.tree.current_version();
@@ -516,7 +523,8 @@ impl Engine for Lsm {
     }
 
     fn has_replaced(&self) -> bool {
-        // Only once nothing is written: the next flush frees it anyway, and a new list holds writes up.
+        // Report a flushed memtable only when idle. Otherwise the next flush frees it anyway, and writing a file list
+        // stalls writes.
         let active = self.tree.active_memtable().size();
         let is_idle = self.last_active.swap(active, Ordering::Relaxed) == active;
         !self.replaced.is_empty()
@@ -544,7 +552,8 @@ impl Engine for Lsm {
     }
 
     fn link_into(&self, dir: &Path) -> Result<(), StoreError> {
-        // A merge may take minutes, and is not waited for. It replaces the list in a moment, and no table goes while `version` names it.
+        // Avoid waiting for a compaction, which can take minutes. It swaps the file list quickly, and no table is
+        // deleted while `version` refers to it.
         let read = || -> Result<_, StoreError> {
             let version = self.tree.current_version();
             let name = format!("v{}", version.id());
@@ -558,7 +567,7 @@ impl Engine for Lsm {
             None => {
                 let _no_merge = self.merging.lock();
                 read()?.ok_or_else(|| {
-                    StoreError::Refused(format!("{}: its list of files is not the present one", self.dir.display()))
+                    StoreError::Refused(format!("{}: the file list on disk is not the current one", self.dir.display()))
                 })?
             }
         };

@@ -1,20 +1,22 @@
-//! Removes files that merges have replaced.
+//! Removes the files that compactions have made obsolete.
 //!
-//! lsm-tree removes a file when the last reference to it is dropped. Mostly that is the tree's own, under the lock that each read and write
-//! takes, and a disk may need seconds for it (ext4 with `discard`). So the last reference is kept here, and dropped without that lock.
+//! lsm-tree deletes a file when its last reference is dropped. That usually happens under the lock that every read and
+//! write acquires, and can take seconds (ext4 with `discard`). This module therefore holds the last reference and drops
+//! it outside that lock.
 
 use lsm_tree::{AbstractTree, AnyTree, Table};
 use parking_lot::Mutex;
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
 
-/// Files that merges have replaced and that reads may still need, with the number of the first list that does not name them; oldest first.
+/// Obsolete files that reads may still need, oldest first, each with the number of the first file list that omits them.
 #[derive(Default)]
 pub(super) struct ReplacedFiles(Arc<Mutex<Queue>>);
 
 type Queue = VecDeque<(u64, Vec<Table>)>;
 
-/// The files of an open snapshot. Whoever closes it may not wait for the disk: so the last references go to the replaced files.
+/// The files of an open snapshot. Closing a snapshot must not block on disk I/O, so the references move to
+/// [`ObsoleteFiles`] on drop.
 pub(super) struct HeldFiles {
     files: Vec<Table>,
     replaced: Arc<Mutex<Queue>>,
@@ -28,7 +30,7 @@ impl Drop for HeldFiles {
 }
 
 impl ReplacedFiles {
-    /// Merges, and keeps references to the replaced files. Returns whether the list of files has changed.
+    /// Runs a compaction and retains references to the files that it replaces. Returns whether the file list changed.
     pub(super) fn keep_during<E>(&self, tree: &AnyTree, merge: impl FnOnce() -> Result<(), E>) -> Result<bool, E> {
         let before = tree.current_version();
         let merged = merge();
@@ -42,19 +44,20 @@ impl ReplacedFiles {
         merged.map(|()| after.id() != before.id())
     }
 
-    /// Keeps references to the present files.
+    /// Retains references to the current files.
     pub(super) fn hold(&self, tree: &AnyTree) -> HeldFiles {
         HeldFiles { files: tree.current_version().iter_tables().cloned().collect(), replaced: self.0.clone() }
     }
 
-    /// Whether no file waits for a new list.
+    /// Returns `true` if no file is waiting for a new file list before it can be removed.
     pub(super) fn is_empty(&self) -> bool {
         self.0.lock().back().is_none_or(|(from, _)| *from == 0)
     }
 
-    /// Removes the files that no list of the tree names any more. Blocks for the disk.
+    /// Removes the files that no file list refers to any more. Blocks on disk I/O.
     pub(super) fn remove_unlisted(&self, tree: &AnyTree) {
-        // Lists are numbered one by one. If one is made between these two calls, the oldest one seems older than it is, which is safe.
+        // File lists are numbered consecutively. If one is created between these two calls, `oldest` is underestimated,
+        // which is safe.
         let newest = tree.current_version().id();
         let oldest = newest.saturating_sub(tree.version_free_list_len() as u64);
         let unlisted: Vec<_> = {

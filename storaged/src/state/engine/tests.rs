@@ -1,4 +1,4 @@
-//! Tests of what the adapter adds to lsm-tree.
+//! Tests for the behaviour that the adapter adds to lsm-tree.
 
 use super::compaction_policy::L0_TABLES;
 use super::*;
@@ -31,7 +31,7 @@ fn a_flipped_bit_anywhere_in_a_table_is_named_or_changes_no_answer() {
     }
 }
 
-/// lsm-tree would remove them under the lock that each read and write takes, and a disk may need seconds for that.
+/// lsm-tree would delete obsolete files under the lock that every read and write acquires, which can take seconds.
 #[test]
 fn files_that_a_merge_replaced_are_not_removed_by_the_tree() {
     let dir = tempfile::tempdir().unwrap();
@@ -46,7 +46,7 @@ fn files_that_a_merge_replaced_are_not_removed_by_the_tree() {
     assert!(lsm.compact(lsm.next_number()).unwrap());
     let merged = L0_TABLES + 1;
     assert_eq!(files(), merged);
-    // Until the tree has no list of them any more.
+    // Write new file lists until none refers to the obsolete files.
     for _ in 0..2 {
         lsm.take_number();
         let nothing = Arc::new(MoveDown(1, 1));
@@ -55,7 +55,7 @@ fn files_that_a_merge_replaced_are_not_removed_by_the_tree() {
     assert_eq!(lsm.tree.version_free_list_len(), 1);
     lsm.replaced.remove_unlisted(&lsm.tree);
     assert!(!lsm.has_replaced());
-    // consensusd waits for who closes a snapshot.
+    // Closing a snapshot must not delete files, because consensusd waits for that call.
     drop(snapshot);
     assert_eq!(files(), merged);
     lsm.replaced.remove_unlisted(&lsm.tree);
@@ -82,13 +82,13 @@ fn a_merge_waits_for_more_while_the_disk_has_room_for_that() {
         }
         lsm.with_free_bytes(free_bytes).compact(0).unwrap()
     };
-    // The merge writes a megabyte.
+    // The compaction writes one megabyte.
     assert!(!merged(|_| Ok(RESERVE_BYTES + 100 * MIB)));
     assert!(merged(|_| Ok(RESERVE_BYTES + 1_500_000)));
     assert!(!merged(|_| Ok(RESERVE_BYTES + 500_000)));
 }
 
-/// Writes a table into an empty level. `None` deletes the keys.
+/// Writes a table into an empty level. If `value` is `None`, the table holds tombstones.
 fn write_table(lsm: &Lsm, level: u8, keys: impl Iterator<Item = u8>, value: Option<&[u8]>) {
     for key in keys {
         match value {
@@ -202,10 +202,10 @@ fn an_idle_tree_does_not_keep_the_memtable_that_it_has_flushed() {
     tree.write([(b"unflushed".to_vec(), Some(Bytes::from(vec![7; 1_000])))]).publish();
     let list = inner.current_version().id();
     rest();
-    assert_eq!(inner.current_version().id(), list, "no more lists are written");
+    assert_eq!(inner.current_version().id(), list, "no further file list should be written");
 }
 
-/// Writes wait for the flush, which need not wait for a second merge.
+/// Writes wait for the flush, so it should not wait for a second compaction.
 #[test]
 fn a_flush_that_waited_for_a_merge_does_not_merge_again() {
     let dir = tempfile::tempdir().unwrap();
@@ -227,7 +227,7 @@ fn a_flush_that_waited_for_a_merge_does_not_merge_again() {
             lsm.flush(0)
         });
         let stat = format!("/proc/self/task/{}/stat", receiver.recv().unwrap());
-        // It sleeps when it waits for the lock.
+        // Wait until the flush thread sleeps on the lock.
         while !std::fs::read_to_string(&stat).unwrap().contains(") S ") {
             std::thread::yield_now();
         }

@@ -1,8 +1,9 @@
-//! What has changed after a revision, for watches (ADR 40).
+//! Reads the changes after a revision, for watches (ADR 40).
 //!
-//! A batch lists revision, key, kind and user of its changes in a `c` pair, or in a few. Values are not in it: they are read from the versions, as of the
-//! change's revision and the one before. Replicas cut their batches differently, so these pairs are in no digest. Merges drop them with the
-//! versions of their time ([`crate::state::engine::compaction_horizon`]).
+//! Each batch lists the revision, key, kind and user of its changes in one or more `c` pairs. Values are not included;
+//! they are read from the versions at the change's revision and the one before. Batch boundaries differ between
+//! replicas, so the digest excludes these pairs. Compaction drops them together with the versions of the same age
+//! ([`crate::state::engine::compaction_horizon`]).
 
 use super::query::{self, View};
 use crate::state::error::StoreError;
@@ -18,10 +19,11 @@ use mareedb_ipc::wire::lasting::forwarded::ReadError;
 use mareedb_ipc::wire::lasting::inquiry::{Change, ChangeKind, ChangesPage, ChangesQuestion, Detail, Position};
 use std::ops::{Bound, ControlFlow};
 
-/// After so many changes, wanted or not, a page ends with the revision at hand: other reads wait meanwhile.
+/// Number of scanned changes, matching or not, after which a page stops at the end of the current revision. The scan
+/// blocks other reads.
 const LOOK_AT_ONCE: usize = if cfg!(test) { 7 } else { 2_000 };
 
-/// A page while it is read.
+/// A page of changes under construction.
 struct Reading<'a> {
     view: &'a View,
     past: Past,
@@ -30,7 +32,7 @@ struct Reading<'a> {
     page: ChangesPage,
     bytes: usize,
     looked_at: usize,
-    /// The revision of the last change that was looked at.
+    /// The revision of the last scanned change.
     revision: Revision,
 }
 
@@ -57,10 +59,10 @@ impl Reading<'_> {
         Ok(change)
     }
 
-    /// Takes the next change, or ends the page before it.
+    /// Processes the next change, or ends the page before it.
     fn take(&mut self, listed: Listed<'_>) -> Result<ControlFlow<()>, StoreError> {
         let (revision, kind, _, key) = listed;
-        // WATCH-4: the one place that compares with the cursor.
+        // WATCH-4: this is the only place where a change is compared with the cursor.
         if !self.question.after.is_before(revision, key) {
             return Ok(ControlFlow::Continue(()));
         }
@@ -90,7 +92,7 @@ impl Reading<'_> {
                     changes.retain(|change| change.revision < revision);
                     return Ok(self.end_at(before));
                 }
-                // One item fits any message, and two may not.
+                // One item always fits in a message, but two may not.
                 _ => self.page.lacks_previous = change.item.is_some() && change.previous.take().is_some(),
             }
         }
@@ -98,7 +100,7 @@ impl Reading<'_> {
         Ok(ControlFlow::Continue(()))
     }
 
-    /// WATCH-3: the page says how far it has looked, not how far the replica is.
+    /// Ends the page at `upto`. A page reports the progress of the scan, not of the replica (WATCH-3).
     fn end_at(&mut self, upto: Position) -> ControlFlow<()> {
         if !failpoint(Failpoint::ProgressByClock) {
             self.page.upto = upto;
@@ -122,7 +124,7 @@ impl Reading<'_> {
         for pair in self.view.pin.range(Bound::Included(keys::retained_change(id, from, b"")), to) {
             let (pair, value) = pair?;
             let (revision, key) =
-                keys::parse_retained_change(&pair).ok_or_else(|| StoreError::Damaged("a key of a change".into()))?;
+                keys::parse_retained_change(&pair).ok_or_else(|| StoreError::Damaged("invalid change key".into()))?;
             let (kind, _, by) = records::read::<RetainedChange<'_>>(&value)?;
             if self.take((revision, kind, by, key))?.is_break() {
                 break;
@@ -132,7 +134,8 @@ impl Reading<'_> {
     }
 }
 
-/// Reads the next changes, of `bytes_max` at most unless there is only one. The inner error is the caller's.
+/// Reads the next page of changes, which exceeds `bytes_max` only if it holds a single change. The inner error is a
+/// rejection of the query.
 pub(crate) fn page(
     view: &View,
     question: &ChangesQuestion,
@@ -154,13 +157,13 @@ pub(crate) fn page(
         rebuild,
     };
     if after.whole() >= newest {
-        // WATCH-4: a replica that is behind sets no cursor back.
+        // WATCH-4: a lagging replica must not move the cursor backwards.
         if !failpoint(Failpoint::CursorGoesBack) {
             page.upto = after.clone();
         }
         return Ok(Ok(page));
     }
-    // WATCH-1: `view` has the oldest revision of the very tree that it has pinned.
+    // WATCH-1: the oldest revision in `view` is consistent with the tree that it pins.
     let retained = match view.retained_for(question.filter.ranges(), after.whole(), view.state.changes_since) {
         Err(_) if failpoint(Failpoint::ChangesUnchecked) => None,
         Err(compacted) => return Ok(Err(compacted)),
@@ -175,7 +178,7 @@ pub(crate) fn page(
     Ok(Ok(reading.page))
 }
 
-/// The user who has deleted a key at a revision; empty: none is known. No version says it.
+/// Returns the user who deleted a key at `revision`, or an empty string if unknown. Versions do not record this.
 fn deleted_by(view: &View, key: &[u8], revision: Revision) -> Result<String, StoreError> {
     if let Ok(Some(id)) =
         view.retained_for(&[(key, &[key, &[0]].concat()[..])], Revision(revision.0 - 1), view.state.changes_since)
@@ -190,7 +193,7 @@ fn deleted_by(view: &View, key: &[u8], revision: Revision) -> Result<String, Sto
         return Ok(String::new());
     };
     for change in listed(&pair?.1) {
-        // All changes of a revision have one user.
+        // All changes of a revision have the same user.
         let (at, _, by, _) = change?;
         if at == revision {
             return Ok(by.to_owned());
@@ -199,7 +202,8 @@ fn deleted_by(view: &View, key: &[u8], revision: Revision) -> Result<String, Sto
     Ok(String::new())
 }
 
-/// The changes of one key before a revision that are kept, newest first, and whether there are more. Whether an expiry made one is not known.
+/// Returns the stored changes of one key before a revision, newest first, and whether there are more. The result does
+/// not indicate which changes were expirations.
 pub(crate) fn of_key(
     view: &View,
     key: &Bytes,

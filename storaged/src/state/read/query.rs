@@ -15,35 +15,35 @@ use mareedb_ipc::world::{Failpoint, failpoint};
 use std::iter::Peekable;
 use std::ops::Bound;
 
-/// Keys of a range that is sorted by revisions: each page reads all of them.
+/// Maximum number of keys in a range that is sorted by revision. Each page scans the whole range.
 const SORT_KEYS_MAX: u64 = 1_000_000;
-/// Bytes of those keys with their values.
+/// Maximum size of the keys and values in a range that is sorted by revision.
 const SORT_BYTES_MAX: u64 = 256 << 20;
 
-/// A revision of the past, and where its versions are.
+/// A past revision and the keyspace that holds its versions.
 pub(crate) type At = (Revision, Past);
 
-/// What a read needs of the state record.
+/// The parts of the state record that a read needs.
 pub(crate) struct ViewState {
     pub(crate) applied_index: u64,
     pub(crate) clock: Revision,
     pub(crate) oldest: Revision,
     pub(crate) changes_since: Revision,
     pub(crate) is_restoring: bool,
-    /// `None`: the group has taken part in no split.
+    /// The group's key range, or `None` if it has never taken part in a split.
     pub(crate) range: Option<KeyRange>,
     /// Prefix, id and oldest revision of each retained prefix.
     retained: Vec<(Bytes, Revision, Revision)>,
 }
 
-/// A pinned tree with what can be read of it.
+/// A pinned tree with the matching state, which defines the readable keys and revisions.
 pub(crate) struct View {
     pub(crate) pin: Pin,
     pub(crate) state: ViewState,
 }
 
 impl View {
-    /// `floor`: nothing before it can be read on this replica.
+    /// Creates a view. Revisions before `floor` are not readable on this replica.
     pub(crate) fn new(pin: Pin, state: &StateRecord, floor: Revision) -> View {
         let retained = state.extension.retained.iter();
         let state = ViewState {
@@ -58,7 +58,8 @@ impl View {
         View { pin, state }
     }
 
-    /// PART-1: refuses what is not about this partition's keys. The tree may still have those of another one, as they were at the split.
+    /// Rejects a read outside this partition's range (PART-1). After a split, the tree may still contain stale keys of
+    /// another partition.
     pub(crate) fn check_range(&self, fits: impl FnOnce(&KeyRange) -> bool) -> Result<(), ReadError> {
         match &self.state.range {
             Some(range) if !fits(range) && !failpoint(Failpoint::ForeignKeysRead) => {
@@ -68,11 +69,11 @@ impl View {
         }
     }
 
-    /// The id of the retained prefix whose history has these ranges as of `at`. `None`: the history of all keys has them, which begins no earlier than
-    /// `since`.
+    /// Returns the id of the retained prefix whose history covers `ranges` at revision `at`, or `None` if the regular
+    /// history does. The regular history starts no earlier than `since`.
     ///
     /// # Errors
-    /// No history has them.
+    /// Returns [`ReadError::Compacted`] if neither history covers the ranges.
     pub(super) fn retained_for<K: AsRef<[u8]>>(
         &self,
         ranges: &[(K, K)],
@@ -100,10 +101,10 @@ impl View {
         }
     }
 
-    /// Where to read `[start, end)` as of a revision.
+    /// Selects the history from which to read `[start, end)` at revision `at`.
     ///
     /// # Errors
-    /// It is not reached, or not kept.
+    /// Returns an error if the revision is in the future or has been compacted.
     pub(crate) fn at(&self, start: &[u8], end: &[u8], at: Revision) -> Result<At, ReadError> {
         // LIN-3: the value of a key at a future revision may still change.
         if at > self.state.clock {
@@ -113,7 +114,7 @@ impl View {
         Ok((at, retained.map_or(Past::Recent, |_| Past::Retained)))
     }
 
-    /// The oldest revision at which a key can be read.
+    /// Returns the oldest revision at which a key can be read.
     pub(crate) fn oldest_of(&self, key: &[u8]) -> At {
         match self.state.retained.iter().find(|(prefix, ..)| key.starts_with(prefix)) {
             Some((.., own)) if *own < self.state.oldest => (*own, Past::Retained),
@@ -126,7 +127,7 @@ fn current(pin: &Pin, key: &[u8]) -> Result<Option<Version>, StoreError> {
     pin.get(&keys::current(key))?.map(|bytes| Version::decode(&bytes)).transpose()
 }
 
-/// The older versions of a key from revision `at` down, as pairs.
+/// Returns the history pairs of a key at or before revision `at`, newest first.
 fn older<'a>(
     pin: &'a Pin,
     key: &[u8],
@@ -136,7 +137,7 @@ fn older<'a>(
     pin.range(from, after_prefix(&past.key(keys::history_of(key))))
 }
 
-/// Reads a key as of `at`; `None`: the newest version.
+/// Reads a key as of `at`, or its current version if `at` is `None`.
 pub(crate) fn get(pin: &Pin, key: &[u8], at: Option<At>) -> Result<Option<Item>, StoreError> {
     let version = match (current(pin, key)?, at) {
         (current, None) => current,
@@ -149,7 +150,7 @@ pub(crate) fn get(pin: &Pin, key: &[u8], at: Option<At>) -> Result<Option<Item>,
     Ok(version.and_then(|version| version.into_item(key)))
 }
 
-/// The versions and deletions of a key before a revision, newest first, back to what it held at `oldest`.
+/// Returns the versions and deletions of a key before revision `before`, newest first, back to its value at `oldest`.
 pub(super) fn versions<'a>(
     pin: &'a Pin,
     key: &'a [u8],
@@ -158,7 +159,7 @@ pub(super) fn versions<'a>(
     past: Past,
 ) -> Result<impl Iterator<Item = Result<Version, StoreError>> + 'a, StoreError> {
     let current = current(pin, key)?;
-    // The revision of the version after the one at hand.
+    // The revision of the next newer version.
     let mut next = current.as_ref().map(|current| current.modified);
     let mut pairs = older(pin, key, (Revision(u64::MAX), past));
     let mut found = Vec::from_iter(current);
@@ -167,7 +168,7 @@ pub(super) fn versions<'a>(
             return Ok(());
         };
         let (key, value) = pair?;
-        let older = past.parse(&key).ok_or_else(|| StoreError::Damaged("a history key".into()))?;
+        let older = past.parse(&key).ok_or_else(|| StoreError::Damaged("invalid history key".into()))?;
         let version = Version::decode(&value)?;
         let deleted = older.superseded.filter(|at| Some(*at) != next);
         next = Some(version.modified);
@@ -193,11 +194,11 @@ pub(super) fn versions<'a>(
     Ok(all.filter(move |version| version.as_ref().map_or(true, |version| version.modified < before)))
 }
 
-/// The user key and version of a history pair, for a read at revision `at`. A version that was superseded by then counts as a deletion: the
-/// next one may be collected already, or was a deletion (SM-6).
+/// Decodes a history pair into its user key and version, for a read at revision `at`. A version that was superseded by
+/// then counts as deleted, because its successor was a deletion or may already be garbage-collected (SM-6).
 fn as_of((at, past): At, (key, value): &engine::Pair) -> Result<(Vec<u8>, Version), StoreError> {
     let older = past.parse(key);
-    let older = older.ok_or_else(|| StoreError::Damaged("a history key".into()))?;
+    let older = older.ok_or_else(|| StoreError::Damaged("invalid history key".into()))?;
     let mut version = Version::decode(value)?;
     if older.superseded.is_some_and(|superseded| superseded <= at) {
         version.value = None;
@@ -205,13 +206,13 @@ fn as_of((at, past): At, (key, value): &engine::Pair) -> Result<(Vec<u8>, Versio
     Ok((older.key, version))
 }
 
-/// Whether a read at revision `at` takes the version of a history key, when it is asked for each in order: the newest one up to then. A key
-/// that is written all the time has many others, which may be large.
+/// Returns a filter that selects each key's newest version up to revision `at`. It must be called with history keys in
+/// order. This avoids loading the many, possibly large, other versions of a frequently written key.
 fn is_newest_up_to((at, past): At) -> impl FnMut(&[u8]) -> bool {
     let mut found = None;
     move |key| {
         let Some(older) = past.parse(key) else {
-            // Damage, which is reported when the pair is read.
+            // The key is damaged, which is reported when the pair is decoded.
             return true;
         };
         let is_newest = older.revision <= at && found.as_ref() != Some(&older.key);
@@ -231,20 +232,20 @@ pub(crate) struct Limits {
 
 type Items<'a> = Box<dyn Iterator<Item = Result<Item, StoreError>> + 'a>;
 
-/// The bounds of `[start, end)` among the current versions.
+/// Returns the bounds of `[start, end)` in the keyspace of current versions.
 fn current_bounds(start: &[u8], end: &[u8]) -> (Vec<u8>, Bound<Vec<u8>>) {
     let to = if end.is_empty() { after_prefix(b"d") } else { Bound::Excluded(keys::current(end)) };
     (keys::current(start), to)
 }
 
-/// The same among the older ones.
+/// Returns the bounds of `[start, end)` in a history keyspace.
 fn older_bounds(start: &[u8], end: &[u8], past: Past) -> (Vec<u8>, Bound<Vec<u8>>) {
     let bound = |key| past.key(keys::history_from(key));
     let to = if end.is_empty() { after_prefix(&[past as u8]) } else { Bound::Excluded(bound(end)) };
     (bound(start), to)
 }
 
-/// The items of `[start, end)` in key order.
+/// Returns the items of `[start, end)` in key order.
 pub(crate) fn items<'a>(pin: &'a Pin, start: &[u8], end: &[u8], at: Option<At>) -> Items<'a> {
     if !end.is_empty() && end <= start {
         return Box::new(std::iter::empty());
@@ -262,7 +263,7 @@ pub(crate) fn items<'a>(pin: &'a Pin, start: &[u8], end: &[u8], at: Option<At>) 
     Box::new(AsOf { current: current.peekable(), history: history.peekable(), at: at.0 })
 }
 
-/// [`items`] as of a revision, from a state that is held for long, whose clock shows `newest`.
+/// Like [`items`] at revision `at`, but reads from a long-lived snapshot whose latest revision is `newest`.
 pub(crate) fn held_items<'a>(
     held: &'a Held,
     start: &[u8],
@@ -283,7 +284,7 @@ pub(crate) fn held_items<'a>(
     Box::new(AsOf { current: current.peekable(), history: history.peekable(), at })
 }
 
-/// The items of `[start, end)`, the last key first.
+/// Returns the items of `[start, end)` in descending key order.
 fn items_backwards<'a>(pin: &'a Pin, start: &[u8], end: &[u8], at: Option<At>) -> Items<'a> {
     if !end.is_empty() && end <= start {
         return Box::new(std::iter::empty());
@@ -294,11 +295,11 @@ fn items_backwards<'a>(pin: &'a Pin, start: &[u8], end: &[u8], at: Option<At>) -
         let (from, to) = older_bounds(start, end, past);
         pin.keys_backwards(from, to).map(move |key| {
             let older = past.parse(&key?).map(|older| older.key);
-            older.ok_or_else(|| StoreError::Damaged("a history key".into()))
+            older.ok_or_else(|| StoreError::Damaged("invalid history key".into()))
         })
     });
     let mut older = older.into_iter().flatten().peekable();
-    // Each key that has any version, once.
+    // Yield each key that has a current or old version exactly once.
     let keys = std::iter::from_fn(move || {
         let is_current = match (current.peek(), older.peek()) {
             (Some(Ok(current)), Some(Ok(older))) => current >= older,
@@ -313,7 +314,7 @@ fn items_backwards<'a>(pin: &'a Pin, start: &[u8], end: &[u8], at: Option<At>) -
     Box::new(keys.filter_map(move |key| key.and_then(|key| get(pin, &key, at)).transpose()))
 }
 
-/// The first items within the limits, and whether there are more.
+/// Returns the first items that fit the limits, and whether there are more.
 pub(crate) fn page(
     all: impl Iterator<Item = Result<Item, StoreError>>,
     limits: &Limits,
@@ -333,7 +334,7 @@ pub(crate) fn page(
     Ok((items, false))
 }
 
-/// A page of a range in any order. The inner error is the caller's.
+/// Reads one page of a range in the requested order. The inner error is a rejection of the query.
 pub(crate) fn sorted(
     pin: &Pin,
     sorted: &Sorted,
@@ -341,7 +342,8 @@ pub(crate) fn sorted(
     limits: &Limits,
 ) -> Result<Result<(Vec<Item>, bool), ReadError>, StoreError> {
     if sorted.order == Order::KeyDescending {
-        // ACCESS-5: a cursor only narrows the range. An empty end means that there is none, but no key sorts before an empty cursor.
+        // ACCESS-5: a cursor can only narrow the range. An empty end means unbounded, whereas no key sorts before an
+        // empty cursor.
         let end = match &sorted.after {
             Some((_, cursor)) if cursor.is_empty() => return Ok(Ok((Vec::new(), false))),
             Some((_, cursor)) if sorted.end.is_empty() || *cursor < sorted.end => cursor,

@@ -1,24 +1,24 @@
-//! Finds the first keys of a range in another order than that of the tree.
+//! Selects the first keys of a range under a sort order other than the tree's.
 
 use bytes::Bytes;
 use mareedb_ipc::wire::Revision;
 use mareedb_ipc::wire::lasting::command::Order;
 use std::collections::BinaryHeap;
 
-/// The first so many of the keys that it is given, which come in key order.
+/// Collects the first `limit` keys in sort order. Keys must be added in key order.
 pub(crate) struct FirstKeys {
     order: Order,
     limit: usize,
-    /// Only those that come after this rank and key.
+    /// If set, only keys that sort after this rank and key are collected.
     after: Option<(u64, Bytes)>,
-    /// Each with its rank; the last one is on top.
+    /// The selected keys with their ranks. The top of the heap is the one that sorts last.
     first: BinaryHeap<(u64, Bytes)>,
     given: u64,
     more: bool,
 }
 
 impl FirstKeys {
-    /// `after`: the last key of the page before, with the revision that it is sorted by.
+    /// Creates a collector. `after` is the last key of the previous page, with the revision that it is sorted by.
     pub(crate) fn new(order: Order, limit: usize, after: Option<(Revision, Bytes)>) -> FirstKeys {
         let mut keys = FirstKeys { order, limit, after: None, first: BinaryHeap::new(), given: 0, more: false };
         keys.after = after.map(|(revision, key)| (keys.rank(revision, revision), key));
@@ -51,7 +51,7 @@ impl FirstKeys {
         self.first.push((rank, Bytes::copy_from_slice(key)));
     }
 
-    /// The keys in their order, and whether there are more.
+    /// Returns the keys in sort order, and whether there are more.
     pub(crate) fn finish(self) -> (impl Iterator<Item = Bytes>, bool) {
         (self.first.into_sorted_vec().into_iter().map(|(_, key)| key), self.more)
     }

@@ -5,7 +5,7 @@ use crate::state::{keys, tree};
 use mareedb_ipc::wire::lasting::inquiry::ChangeKind;
 use mareedb_ipc::wire::{Revision, decode_first, encode_into};
 
-/// With so many bytes a `c` pair ends. Tests make several.
+/// Size at which a new `c` pair is started. Tests use a low value to produce several pairs.
 const PAIR_BYTES: usize = if cfg!(test) { 40 } else { 4 << 10 };
 
 /// The value of a `b` pair: the kind of the change, the revision of the version that it has superseded, and its user.
@@ -14,7 +14,7 @@ pub(crate) type RetainedChange<'a> = (ChangeKind, Option<Revision>, &'a str);
 /// A change in a `c` pair: its revision, kind, user and key.
 pub(crate) type Listed<'a> = (Revision, ChangeKind, &'a str, &'a [u8]);
 
-/// The changes of a batch, as they are written.
+/// A builder that encodes the changes of a batch into `c` pairs.
 #[derive(Default)]
 pub(crate) struct ChangeList {
     pairs: Vec<tree::Change>,
@@ -23,7 +23,7 @@ pub(crate) struct ChangeList {
 }
 
 impl ChangeList {
-    /// Adds a change. They come in the order of their revisions, then of their keys.
+    /// Adds a change. Changes must be added in order of revision, then key.
     pub(crate) fn add(&mut self, revision: Revision, key: &[u8], kind: ChangeKind, by: &str) {
         encode_into(&(revision, kind, by, key.len()), &mut self.open);
         self.open.extend_from_slice(key);
@@ -34,7 +34,7 @@ impl ChangeList {
     }
 
     fn end_pair(&mut self) {
-        let number = u32::try_from(self.pairs.len()).expect("a batch has some megabytes");
+        let number = u32::try_from(self.pairs.len()).expect("a batch is limited to a few megabytes");
         let value = std::mem::take(&mut self.open);
         self.pairs.push((keys::changes(self.last, number), Some(value.into())));
     }
@@ -47,7 +47,7 @@ impl ChangeList {
     }
 }
 
-/// The changes in the value of a `c` pair.
+/// Decodes the changes in the value of a `c` pair.
 pub(crate) fn listed(mut rest: &[u8]) -> impl Iterator<Item = Result<Listed<'_>, StoreError>> {
     std::iter::from_fn(move || {
         if rest.is_empty() {
@@ -58,7 +58,7 @@ pub(crate) fn listed(mut rest: &[u8]) -> impl Iterator<Item = Result<Listed<'_>,
                 rest = after;
                 Ok(change)
             }
-            _ => Err(StoreError::Damaged("a list of changes".into())),
+            _ => Err(StoreError::Damaged("invalid change list".into())),
         })
     })
 }

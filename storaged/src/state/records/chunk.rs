@@ -4,7 +4,8 @@ use super::common;
 use crate::state::engine::Pair;
 use crate::state::error::StoreError;
 
-/// The first of these raw pairs, as a snapshot has them, and the key of the next one. At least one pair, whatever `max_bytes` is.
+/// Returns the next chunk of pairs in snapshot form, and the key that follows it. The first pair is included even if it
+/// exceeds `max_bytes`.
 pub(crate) fn chunk(
     from: impl Iterator<Item = Result<Pair, StoreError>>,
     max_bytes: usize,

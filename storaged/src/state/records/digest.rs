@@ -1,14 +1,14 @@
 //! Defines which key-value pairs the state digest covers, and how each is hashed.
 
-/// Keyspaces whose content replicas must agree on (DET-1). History and garbage differ by when they are collected, and expiry keys follow
-/// from the idempotency keys.
+/// Returns whether the key is in a keyspace that replicas must agree on (DET-1). History and garbage pairs depend on
+/// when they are collected, and `e` pairs are derived from the idempotency keys.
 pub(crate) fn is_in_digest(key: &[u8]) -> bool {
     matches!(key.first(), Some(b'd' | b'i' | b'k' | b'l' | b'o' | b'r' | b'v' | b'x'))
 }
 
-/// The hash that a pair adds to the digest: XXH3 of the key's length, key and value.
+/// Returns a pair's contribution to the digest: the XXH3 of the key length, the key and the value.
 pub(crate) fn pair_hash(key: &[u8], value: &[u8]) -> u128 {
-    /// Hashing such pairs in one piece takes a fifth of the time.
+    /// Pairs up to this size are hashed in one call, which is five times faster than streaming.
     const SHORT: usize = 512;
     let len = (key.len() as u64).to_le_bytes();
     let mut bytes = [0; SHORT];

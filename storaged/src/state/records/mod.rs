@@ -1,4 +1,5 @@
-//! The values of a replica's tree. Their encoding is on disk and in snapshots; the state record has one format version for all of them.
+//! The records stored in a replica's tree. Their encoding is used on disk and in snapshots, and the state record
+//! carries one format version for all of them.
 
 pub(super) mod change_list;
 pub(super) mod chunk;
@@ -21,39 +22,39 @@ use mareedb_ipc::wire::{GroupId, NodeId, Revision, decode, decode_first, encode_
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
-/// The format version of all records, the first byte of the state record.
+/// The base format version. The version is the first byte of the state record and applies to all records.
 const VERSION: u8 = 4;
-/// The same with the group's level, once that is above 0.
+/// The version that adds the group's format level, used once that is above 0.
 const VERSION_WITH_LEVEL: u8 = 5;
-/// With the level and the chain, from level 2 on.
+/// The version that adds the chain, from format level 2 on.
 const VERSION_WITH_CHAIN: u8 = 6;
-/// The same of a group in BFT mode.
+/// The counterpart of [`VERSION_WITH_CHAIN`] for a group in BFT mode.
 const VERSION_BFT: u8 = 7;
-/// With the [`Extension`], from level 3 on, in either mode.
+/// The version that adds the [`Extension`], from format level 3 on, in both modes.
 const VERSION_EXTENDED: u8 = 8;
-/// With the [`Partitioning`], from level 4 on.
+/// The version that adds the [`Partitioning`], from format level 4 on.
 const VERSION_PARTITIONED: u8 = 9;
 
-/// The value of a garbage pair for a large version, above level 0; of others it is empty.
+/// The value of a large version's garbage pair above format level 0. Other garbage pairs are empty.
 pub(super) const LARGE: &[u8] = &[1];
 
-/// Bytes of the state record before its body: the version, and a CRC-32C of the body.
+/// Size of the state record's header: the version and a CRC-32C of the body.
 const HEAD_BYTES: usize = 5;
 
-/// A logged time that never comes.
+/// A logged time that is never reached.
 pub(super) const NEVER: u64 = u64::MAX;
 
-/// A version of a key. Its expiry and its user, if it has either, stand behind the other fields.
+/// A version of a key. If it has an expiry or a user, both are encoded after the other fields.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub(super) struct Version {
     pub(super) create: Revision,
     pub(super) modified: Revision,
     pub(super) version: u64,
-    /// `None`: the key was deleted at `modified`.
+    /// The value, or `None` if the key was deleted at `modified`.
     pub(super) value: Option<Bytes>,
     #[serde(skip)]
     pub(super) expiry: Option<Box<Expiry>>,
-    /// Who wrote it; empty: no user is known.
+    /// The user who wrote this version, or empty if unknown.
     #[serde(skip)]
     pub(super) by: String,
 }
@@ -79,7 +80,7 @@ impl VersionRef<'_> {
 }
 
 impl Version {
-    /// Decodes a tree's value. A large one stays a part of it: it is most of it.
+    /// Decodes a version. A large value shares the buffer instead of being copied, since it makes up most of it.
     pub(super) fn decode(bytes: &Bytes) -> Result<Version, StoreError> {
         let VersionRef { create, modified, version, value, expiry, by } = VersionRef::decode(bytes)?;
         let value = value.map(|value| {
@@ -89,7 +90,7 @@ impl Version {
     }
 
     pub(super) fn encode(&self) -> Bytes {
-        /// The most bytes that its numbers take.
+        /// Maximum encoded size of the integer fields.
         const NUMBERS: usize = 40;
         let expiry = self.expiry.as_deref();
         let bytes = self.value.as_ref().map_or(0, Bytes::len) + expiry.map_or(0, Expiry::bytes);
@@ -101,7 +102,7 @@ impl Version {
         out.into()
     }
 
-    /// It as an item; `None` for a deletion.
+    /// Converts the version into an item, or returns `None` for a deletion.
     pub(super) fn into_item(self, key: &[u8]) -> Option<Item> {
         Some(Item {
             key: Bytes::copy_from_slice(key),
@@ -115,58 +116,60 @@ impl Version {
     }
 }
 
-/// A lease. Times are those of the expiry clock.
+/// A lease. Times are on the expiry clock unless stated otherwise.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Lease {
     pub(super) ttl_ms: u64,
-    /// Its end, unless it is renewed.
+    /// The deadline at which the lease expires unless it is renewed.
     pub(super) due_ms: u64,
-    /// The same by the leader's wall clock.
+    /// The deadline on the leader's wall clock.
     pub(super) unix_ms: u64,
-    /// The time of its `x` pair, which a renewal does not move. [`NEVER`]: it is adopted, and has none.
+    /// The time of the lease's `x` pair, which a renewal does not move. It is [`NEVER`] for an adopted lease, which has
+    /// no such pair.
     pub(super) look_ms: u64,
-    /// Set once it has ended, while its keys go: whether nobody has revoked it.
+    /// `None` while the lease is live. While its keys are being removed, `Some(true)` if it expired and `Some(false)`
+    /// if it was revoked.
     pub(super) has_expired: Option<bool>,
-    /// Who has granted it; empty: no user is known.
+    /// The user who granted the lease, or empty if unknown.
     pub(super) by: String,
 }
 
-/// A prefix whose history is kept longer.
+/// A prefix whose history is retained longer than that of other keys.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Retained {
     pub(super) prefix: Bytes,
     pub(super) history_ms: u64,
-    /// The revision since which it is kept.
+    /// The revision at which retention started, which also identifies the prefix.
     pub(super) id: Revision,
-    /// As in the state record.
+    /// The oldest readable revision under this prefix. See [`StateRecord::oldest`].
     pub(super) oldest: Revision,
     pub(super) marks: Vec<(u64, Revision)>,
 }
 
-/// The last restore.
+/// The progress of the most recent restore.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Restore {
     pub(super) backup: u128,
-    /// How many records it has brought.
+    /// The number of records restored so far.
     pub(super) records: u64,
     pub(super) is_whole: bool,
 }
 
-/// What the state record has from level 3 on.
+/// The state record fields added by format level 3.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Extension {
-    /// The changes after this revision are kept.
+    /// Changes are recorded for the revisions after this one.
     pub(super) changes_since: Revision,
     /// Whether a key may ever have been written, other than by an abandoned restore.
     pub(super) is_written: bool,
-    /// The expiry clock: logged time without what passed while the group stood still.
+    /// The expiry clock: logged time, excluding periods in which the group was stalled.
     pub(super) clock_ms: u64,
-    /// How many `x` pairs there are.
+    /// The number of `x` pairs.
     pub(super) due_pairs: u64,
-    /// None of them is earlier.
+    /// A lower bound on the times of all `x` pairs.
     pub(super) due_ms: u64,
     pub(super) leases: u64,
-    /// In the order of their ids. No prefix begins with another one.
+    /// The retained prefixes, ordered by id. None is a prefix of another.
     pub(super) retained: Vec<Retained>,
     pub(super) restore: Option<Restore>,
 }
@@ -177,56 +180,56 @@ impl Extension {
     }
 }
 
-/// What the state record has from level 4 on.
+/// The state record fields added by format level 4.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Partitioning {
-    /// `None`: the group has taken part in no split, and has the range that it was created with.
+    /// The key range, or `None` if the group has never taken part in a split and still has its initial range.
     pub(super) range: Option<KeyRange>,
-    /// The last child that it has decided on, and why it has refused that one, if it has.
+    /// The child of the last split decision, and the reason if that split was rejected.
     pub(super) last_split: Option<(GroupId, Option<SplitRefusal>)>,
     pub(super) splitting: Option<Splitting>,
-    /// Keys outside of the range may be left from this one on.
+    /// The key at which the sweep resumes. Keys outside the range may remain from here on.
     pub(super) sweep_from: Option<Bytes>,
-    /// Whether the end of a key may write another one.
+    /// Whether any key may have an `on_expiry` put that targets another key.
     pub(super) has_on_expiry: bool,
-    /// The revision at which level 4 was reached.
+    /// The revision at which format level 4 was reached.
     pub(super) since: Revision,
     /// Whether the group has records of an abandoned restore, which the next restore has to remove first.
     pub(super) has_abandoned_restore: bool,
 }
 
-/// A split that has not ended.
+/// A split in progress.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Splitting {
     pub(super) child: GroupId,
     pub(super) range: KeyRange,
     pub(super) members: Bytes,
-    /// The child's first state record, without its digest. Empty until the batch of the split has ended.
+    /// The child's initial state record, without its digest. Empty until the batch that started the split has finished.
     pub(super) first: Bytes,
 }
 
 impl Partitioning {
-    /// Whether a key is not one that a split has left behind.
+    /// Returns whether this partition owns the key, as opposed to it being left over from a split.
     pub(super) fn holds(&self, key: &[u8]) -> bool {
         self.range.as_ref().is_none_or(|range| range.contains(key))
     }
 
-    /// Whether leases live here. Other partitions only adopt them.
+    /// Returns whether this partition owns the leases. Other partitions only adopt them.
     pub(super) fn has_leases(&self) -> bool {
         self.holds(b"")
     }
 
-    /// PART-2: whether the pairs have to stay as they are, since a child may still be cut from them.
+    /// Returns whether the pairs must stay unchanged because a child may still be cloned from them (PART-2).
     pub(super) fn is_frozen(&self) -> bool {
         self.splitting.is_some()
     }
 }
 
-/// A client's idempotency key.
+/// The record of a client's idempotency key.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct IdempotencyRecord {
     pub(super) fingerprint: u128,
-    /// Logged time of that use.
+    /// The logged time at which the key was used.
     pub(super) at: u64,
     pub(super) outcome: Bytes,
 }
@@ -246,51 +249,53 @@ pub(super) struct StateRecord {
     pub(super) meta: SnapshotMeta,
     /// The revision of the last command.
     pub(super) clock: Revision,
-    /// Logged time in ms: the sum of what leaders have measured.
+    /// Logged time in milliseconds: the sum of the durations that leaders have measured.
     pub(super) logged_ms: u64,
-    /// Bytes of current keys and values.
+    /// Total size of the current keys and values.
     pub(super) data_bytes: u64,
-    /// How many idempotency keys are kept.
+    /// The number of stored idempotency keys.
     pub(super) idempotency_keys: u64,
-    /// Idempotency keys used before this logged time are removed: the next search begins here.
+    /// Idempotency keys used before this logged time have been removed. The next expiry scan starts here.
     pub(super) expired: u64,
-    /// No idempotency key that is kept was used before this logged time.
+    /// A lower bound on the logged time at which any stored idempotency key was used.
     pub(super) next_expiry: u64,
     /// Sum of the hashes of all pairs that replicas must agree on (DET-1).
     pub(super) digest: u128,
     /// The settings that outcomes depend on, as the last leader logged them.
     pub(super) rules: Rules,
-    /// The oldest revision that can be read. It goes by logged time, so that it is the same on all replicas, whenever old versions are
-    /// collected.
+    /// The oldest readable revision. It advances with logged time, so it is equal on all replicas regardless of when
+    /// they collect old versions.
     pub(super) oldest: Revision,
-    /// Some logged times with the revision at each, ascending ([`retention`]).
+    /// Samples that map logged time to revision, in ascending order ([`retention`]).
     pub(super) marks: Vec<(u64, Revision)>,
-    /// The term of the last election that is kept.
+    /// The term of the last recorded election.
     pub(super) elected_term: u64,
-    /// Number of elections that are kept.
+    /// The number of stored elections.
     pub(super) elections: u64,
-    /// The group's level ([`LEVEL`]). Above 0 it stands behind the others, in a record of the next version.
+    /// The group's format level ([`LEVEL`]). If above 0, it is encoded after the fields above, under a later record
+    /// version.
     #[serde(skip)]
     pub(super) level: u32,
-    /// From level 2 on. It stands behind the level.
+    /// The chain, from format level 2 on. It is encoded after the level.
     #[serde(skip)]
     pub(super) chain: Option<Chain>,
-    /// Whether the log has blocks, and so commands of nodes that may lie. The record's version says it.
+    /// Whether the log contains BFT blocks, and hence commands from potentially Byzantine nodes. At format level 2 the
+    /// record version implies this flag.
     #[serde(skip)]
     pub(super) is_bft: bool,
-    /// In BFT mode: how many of the idempotency keys each node has made. It stands behind the chain.
+    /// The number of idempotency keys that each node has created, in BFT mode. It is encoded after the chain.
     #[serde(skip)]
     pub(super) keys_by_node: BTreeMap<NodeId, u64>,
-    /// Empty below level 3. It stands behind the others.
+    /// Empty below format level 3. It is encoded after the fields above.
     #[serde(skip)]
     pub(super) extension: Extension,
-    /// Empty below level 4. It stands last.
+    /// Empty below format level 4. It is encoded last.
     #[serde(skip)]
     pub(super) partition: Partitioning,
 }
 
 impl StateRecord {
-    /// The state record of a replica that has applied nothing.
+    /// Returns the state record of a replica that has applied nothing.
     pub(super) fn first(rules: &Rules) -> Self {
         StateRecord {
             meta: SnapshotMeta { last_applied: None, membership: None },
@@ -315,7 +320,7 @@ impl StateRecord {
         }
     }
 
-    /// The record of a tree; an empty one has the first.
+    /// Reads a tree's state record, or returns the initial record if the tree is empty.
     pub(super) fn read(pin: &Pin, first: &Rules) -> Result<StateRecord, StoreError> {
         match pin.get(keys::STATE_RECORD)? {
             Some(bytes) => StateRecord::decode(&bytes),
@@ -327,7 +332,7 @@ impl StateRecord {
         let mut out = vec![VERSION, 0, 0, 0, 0];
         encode_into(self, &mut out);
         if self.level > 0 {
-            // Replicas of release 0.1.0, which have the same digest, know none.
+            // Level 0 is not encoded, so that the digest matches that of 0.1.0 replicas, which have no levels.
             out[0] = VERSION_WITH_LEVEL;
             encode_into(&self.level, &mut out);
         }
@@ -352,10 +357,10 @@ impl StateRecord {
 
     pub(super) fn decode(bytes: &[u8]) -> Result<StateRecord, StoreError> {
         let Some((head, body)) = bytes.split_at_checked(HEAD_BYTES) else {
-            return Err(StoreError::Damaged("a state that is cut short".into()));
+            return Err(StoreError::Damaged("the state record is truncated".into()));
         };
         if head[1..] != crc32c::crc32c(body).to_le_bytes() {
-            return Err(StoreError::Damaged("a state whose checksum is wrong".into()));
+            return Err(StoreError::Damaged("checksum mismatch in the state record".into()));
         }
         let state = match head[0] {
             VERSION => read(body)?,
@@ -381,25 +386,25 @@ impl StateRecord {
                 StateRecord { level, chain: Some(chain), is_bft, keys_by_node, extension, partition, ..state }
             }
             version if version > VERSION_PARTITIONED => {
-                let what = format!("a state of version {version}, this one knows {VERSION_PARTITIONED}");
+                let what = format!("the state record has format version {version}, but this release supports up to {VERSION_PARTITIONED}");
                 return Err(StoreError::Newer(what));
             }
             version => {
-                return Err(StoreError::Damaged(format!("a state of version {version}")));
+                return Err(StoreError::Damaged(format!("the state record has invalid format version {version}")));
             }
         };
         check_level(state.level)?;
         if (head[0] >= VERSION_EXTENDED) != (state.level >= WATCH_LEVEL)
             || (head[0] == VERSION_PARTITIONED) != (state.level >= PARTITION_LEVEL)
         {
-            return Err(StoreError::Damaged("a state whose version is not that of its level".into()));
+            return Err(StoreError::Damaged("the state record's version does not match its format level".into()));
         }
         if !state.has_its_chain() {
-            let what = "TL-1: a state whose chain has no leaf for each entry";
+            let what = "TL-1: the chain does not have one leaf per applied entry";
             return Err(StoreError::Damaged(what.into()));
         }
         if !retention::is_sound(&state) {
-            return Err(StoreError::Damaged("a state whose moments contradict its clock".into()));
+            return Err(StoreError::Damaged("the state record's retention marks are inconsistent with its clock".into()));
         }
         Ok(state)
     }
@@ -411,17 +416,19 @@ impl StateRecord {
         }
     }
 
-    /// The digest that replicas must agree on (DET-1): of pairs and record.
+    /// Returns the digest that replicas must agree on (DET-1). It covers the pairs and this record.
     pub(super) fn digest(&self) -> String {
         format!("{:032x}", digest::pair_hash(keys::STATE_RECORD, &self.encode()))
     }
 }
 
+/// Checks that this version supports a format level.
+///
 /// # Errors
-/// This version does not know the level.
+/// Returns [`StoreError::Newer`] if the level is too high.
 pub(super) fn check_level(level: u32) -> Result<(), StoreError> {
     if level > LEVEL {
-        let what = format!("a state of level {level}, this version knows {LEVEL}");
+        let what = format!("the state requires format level {level}, but this version supports up to {LEVEL}");
         return Err(StoreError::Newer(what));
     }
     Ok(())
@@ -431,7 +438,7 @@ pub(super) fn read<'a, T: Deserialize<'a>>(bytes: &'a [u8]) -> Result<T, StoreEr
     decode(bytes).map_err(|error| StoreError::Damaged(error.to_string()))
 }
 
-/// A pair as all replicas have it: how they keep their values is their own.
+/// Returns a pair in the form that all replicas share, without the local marker for how its value is stored.
 pub(super) fn common((key, value): Pair) -> Pair {
     if key.first() == Some(&b'g') {
         return (key, Bytes::new());
@@ -444,7 +451,7 @@ pub(super) fn is_record(key: &[u8], value: &[u8]) -> bool {
     let is_version = |may_be_deletion: bool| {
         VersionRef::decode(value).is_ok_and(|version| {
             let mut then = version.expiry.iter().filter_map(|it| it.on_expiry.as_ref());
-            // With the highest number the key could not be written again.
+            // A key at the maximum version number could never be written again.
             version.version < u64::MAX
                 && then.all(|put| keys::is_user_key(&put.key))
                 && (may_be_deletion || version.value.is_some())

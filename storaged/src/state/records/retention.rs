@@ -1,16 +1,19 @@
-//! Decides how long superseded versions can be read. By logged time: a revision clock that jumps would end that early, or, when it is set
-//! back, extend it until the wall clock has caught up.
+//! Decides how long superseded versions stay readable.
+//!
+//! Retention uses logged time. A revision clock that jumps forward would end it early, and one that is set back would
+//! extend it until the wall clock catches up.
 
 use super::StateRecord;
 use crate::state::keys::KEY_BYTES_MAX;
 use mareedb_ipc::wire::Revision;
 
-/// Marks in the retention time. So versions are kept for an eighth longer at most.
+/// Number of marks per retention period. Versions are therefore retained at most an eighth longer than configured.
 const MARKS: u64 = 8;
-/// The most marks that are kept, however the setting has changed.
+/// Maximum number of stored marks, regardless of changes to the setting.
 const MARKS_MAX: usize = 32;
 
-/// Whether the marks of a received state are possible. With others, old versions could be kept for ever, or not be readable at all.
+/// Returns whether the marks of a received state are valid. Invalid marks could retain old versions forever, or make
+/// them unreadable.
 pub(super) fn is_sound(state: &StateRecord) -> bool {
     let are_sound = |marks: &[(u64, Revision)], oldest: Revision| {
         let grow = marks.is_sorted_by(|a, b| a.0 < b.0 && a.1 <= b.1);
@@ -25,10 +28,11 @@ pub(super) fn is_sound(state: &StateRecord) -> bool {
             .all(|it| are_sound(&it.marks, it.oldest) && it.id <= state.clock && it.prefix.len() <= KEY_BYTES_MAX)
 }
 
-/// Advances the oldest revision that can be read, after an entry. It never goes back, since versions before it may be removed already
-/// (SM-6).
+/// Advances the oldest readable revision after an entry. It never moves backwards, because earlier versions may already
+/// be removed (SM-6).
 ///
-/// `before`: logged time and revision before the entry. By them versions from before a long pause expire as soon as the pause is over.
+/// `before` is the logged time and revision before the entry. It lets versions from before a long pause expire as soon
+/// as the pause is over.
 pub(crate) fn advance(state: &mut StateRecord, before: (u64, Revision)) {
     let after = (state.logged_ms, state.clock);
     advance_one(&mut state.marks, &mut state.oldest, state.rules.history_ms, before, after);
@@ -67,13 +71,13 @@ mod tests {
     use super::*;
     use mareedb_ipc::wire::lasting::command::Rules;
 
-    /// Whatever the entries' times: all of the last `keep` ms can be read, and no more than an eighth longer is kept.
+    /// For any timing of entries, the whole retention period is readable, and at most an eighth more is retained.
     #[test]
     fn the_past_is_kept_for_its_time_and_not_much_longer() {
         let keep = 800;
         let rules = Rules { history_ms: keep, ..Rules::default() };
         let mut state = StateRecord::first(&rules);
-        // Times at which there was a new revision: those before it were superseded then.
+        // The time of each new revision, at which the earlier ones were superseded.
         let mut revisions: Vec<(u64, Revision)> = Vec::new();
         let mut random = 1u64;
         for entry in 0..20_000u64 {
@@ -85,18 +89,19 @@ mod tests {
             };
             let before = (state.logged_ms, state.clock);
             state.logged_ms += elapsed;
-            // The revision clock may leap and stand still.
+            // The revision clock may jump or stall.
             state.clock = Revision(state.clock.0 + 1 + (random >> 40) % 100_000);
             advance(&mut state, before);
             assert!(is_sound(&state));
             revisions.push((state.logged_ms, state.clock));
-            // The state as of `keep` ago is the one of the last revision up to then.
+            // The state one retention period ago is that of the last revision up to that time.
             let then = state.logged_ms.saturating_sub(keep);
             let at = revisions.partition_point(|(at, _)| *at <= then);
             if let Some((_, readable)) = at.checked_sub(1).map(|at| revisions[at]) {
                 assert!(state.oldest <= readable, "entry {entry}");
             }
-            // An entry's time passes before it: what was there at `keep` and an eighth before the last pause is gone.
+            // An entry's elapsed time precedes it, so anything older than 9/8 of the retention period before the last
+            // pause must have expired.
             let long_ago = before.0.saturating_sub(keep + keep / MARKS + 1);
             let at = revisions.partition_point(|(at, _)| *at < long_ago);
             if let Some((_, gone)) = at.checked_sub(1).map(|at| revisions[at]) {

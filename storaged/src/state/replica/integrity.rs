@@ -9,15 +9,15 @@ use std::sync::atomic::{AtomicBool, Ordering};
 /// The version of this executable.
 pub(crate) const VERSION: &str = env!("CARGO_PKG_VERSION");
 
-/// A [`Standing`] that threads share.
+/// An [`IntegrityStatus`] that is shared between threads.
 pub(crate) struct SharedStanding {
     standing: Mutex<Standing>,
-    /// Each read looks at it.
+    /// A lock-free copy of the quarantine flag, which every read checks.
     is_quarantined: AtomicBool,
 }
 
 impl SharedStanding {
-    /// The standing with which a tree is opened, whose chain has so many leaves.
+    /// Creates the status of a newly opened tree whose chain has `chain_size` leaves.
     pub(crate) fn new(mut standing: Standing, chain_size: Option<u64>) -> SharedStanding {
         if let Some(size) = chain_size
             && ![VERSION, ""].contains(&&*standing.version)
@@ -49,8 +49,10 @@ impl SharedStanding {
         self.standing.lock().has_peers
     }
 
+    /// Checks that the replica may serve requests.
+    ///
     /// # Errors
-    /// The replica is in quarantine.
+    /// Returns [`StoreError::Quarantined`] if the replica is in quarantine.
     pub(crate) fn check(&self) -> Result<(), StoreError> {
         if !self.is_quarantined() || failpoint(Failpoint::QuarantineServes) {
             return Ok(());

@@ -1,4 +1,4 @@
-//! One replica's state machine: its tree, and how far entries are applied and persisted.
+//! The state machine of one replica: its tree and its applied and persisted log positions.
 
 pub(super) mod compaction;
 pub(super) mod integrity;
@@ -35,11 +35,11 @@ use std::cell::RefCell;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// Bytes of changed pairs after which a batch ends: entries of a few bytes may supersede large values.
+/// Size of the changed pairs after which a batch is finished. Even tiny entries can supersede large values.
 const BATCH_BYTES_MAX: u64 = 16 << 20;
-/// What was written last takes such a part of the block cache's size, besides that.
+/// The write cache uses `1 / WRITE_CACHE_DIVISOR` of the block cache's size, in addition to it.
 const RECENT_DIVISOR: u64 = 2;
-/// The most bytes of outcomes that one call returns.
+/// Maximum total size of the outcomes that one call returns.
 const OUTCOMES_BYTES_MAX: usize = 16 << 20;
 
 /// A replica of a group.
@@ -50,37 +50,37 @@ pub(super) struct Replica {
     pub(super) tree_number: u64,
     pub(super) standing: SharedStanding,
     tree: Arc<Tree>,
-    /// Nothing before it can be read: the tree came as a sealed snapshot, which has no old versions.
+    /// The oldest readable revision, if the tree came from a sealed snapshot, which has no history.
     floor: Revision,
     writer: Mutex<WriterState>,
     /// The state record of the last visible batch. Locked while the batch becomes visible in the tree.
     state: RwLock<StateRecord>,
-    /// The chain's leaves, as far as `state` has it: locked after that.
+    /// The chain's leaves, consistent with `state`. Lock order: `state` first.
     leaves: Mutex<Leaves>,
     seals: Mutex<Seals>,
     persisted: Mutex<SnapshotMeta>,
-    /// Bytes written since the start. Like `flushed` it only grows, so that flushes may overlap.
+    /// Bytes written since the replica was opened. This and `flushed` are monotonic, so that flushes can overlap.
     written: AtomicU64,
     flushed: AtomicU64,
-    /// Locked during a collection.
+    /// Locked during garbage collection.
     pub(super) collecting: Mutex<()>,
     pub(super) collected: Mutex<Collected>,
     pub(super) cleanup: Mutex<Cleanup>,
     pub(super) collected_retained: Mutex<retained_prefixes::Collected>,
-    /// How the next entry is to differ, in tests.
+    /// The divergence to inject into the next entry, in tests.
     #[cfg(any(feature = "faults", feature = "simulation"))]
     pub(super) next_odd: Mutex<Option<tampering::OddOutcome>>,
 }
 
-/// The seal that is being computed.
+/// The state of seal computation.
 #[derive(Default)]
 struct Seals {
-    /// The last one that was applied: it replaces one that is not done. `None` also while a step of it is taken.
+    /// The most recently applied seal, which replaces an unfinished one. It is also `None` while a step is running.
     next: Option<Sealing>,
     is_stepping: bool,
 }
 
-/// The first outcomes, as many as may be in memory at once; the caller asks for the others again.
+/// The first outcomes of a call, up to [`OUTCOMES_BYTES_MAX`]. The caller requests the rest again.
 #[derive(Default)]
 struct Outcomes {
     first: Vec<(u64, Bytes)>,
@@ -96,13 +96,13 @@ impl Outcomes {
     }
 }
 
-/// Locked by whoever changes the tree.
+/// The state protected by the writer lock, which must be held to modify the tree.
 pub(super) struct WriterState {
-    /// Whether an installed snapshot has replaced the tree, which is then changed no more.
+    /// Whether an installed snapshot has replaced the tree, which must then no longer be modified.
     pub(super) replaced: bool,
     sessions: Sessions,
     recent: RefCell<Recent>,
-    /// Whether the tree lacks changes of `sessions`, or the state record.
+    /// Whether `sessions` or the state record have changes that are not in the tree yet.
     needs_write_back: bool,
 }
 
@@ -153,7 +153,7 @@ impl Replica {
     pub(super) fn applied(&self) -> SnapshotMeta {
         self.state.read().meta.clone()
     }
-    /// Has an empty tree, which stands in for one that cannot be opened, pass for one that has applied so much. It knows no members.
+    /// Makes the empty placeholder for an unreadable tree report `last` as applied. It has no membership.
     pub(super) fn assume_applied(&self, last: LogPosition) {
         self.state.write().meta.last_applied = Some(last);
         self.persisted.lock().last_applied = Some(last);
@@ -164,7 +164,7 @@ impl Replica {
     pub(super) fn persisted(&self) -> SnapshotMeta {
         self.persisted.lock().clone()
     }
-    /// Bytes that a flush would write: none in quarantine.
+    /// Returns the bytes that a flush would write, which is 0 in quarantine.
     pub(super) fn unflushed(&self) -> u64 {
         if self.standing.is_quarantined() {
             return 0;
@@ -172,7 +172,7 @@ impl Replica {
         let flushed = self.flushed.load(Ordering::Acquire);
         self.written.load(Ordering::Acquire).saturating_sub(flushed)
     }
-    /// Bytes written since the start.
+    /// Returns the bytes written since the replica was opened.
     pub(super) fn written(&self) -> u64 {
         self.written.load(Ordering::Acquire)
     }
@@ -191,7 +191,7 @@ impl Replica {
     pub(super) fn newest_revision(&self) -> Revision {
         self.state.read().clock
     }
-    /// Keeps all others from changing the tree.
+    /// Acquires the writer lock, which prevents other threads from modifying the tree.
     pub(super) fn lock_writer(&self) -> MutexGuard<'_, WriterState> {
         self.writer.lock()
     }
@@ -202,7 +202,7 @@ impl Replica {
         &self.tree
     }
 
-    /// Writes changes that no entry makes. The caller has the writer's lock.
+    /// Writes local changes that do not come from a log entry. The caller must hold the writer lock.
     pub(super) fn write(&self, changes: Changes) {
         if !changes.is_empty() {
             let bytes = self.tree.write(changes).publish();
@@ -210,8 +210,8 @@ impl Replica {
         }
     }
 
-    /// Applies entries, in one batch or a few; see [`super::store::Store::apply`]. `None`: nothing is applied, since a snapshot has replaced the
-    /// tree.
+    /// Applies entries in one or more batches; see [`super::store::Store::apply`]. Returns `None` without applying
+    /// anything if a snapshot has replaced the tree.
     pub(super) fn apply(
         &self,
         entries: &[LogEntry],
@@ -230,7 +230,7 @@ impl Replica {
         Ok(Some(outcomes.first))
     }
 
-    /// Applies entries as one batch until that is large. Returns those that are left. On an error nothing of the batch is applied.
+    /// Applies as many entries as fit in one batch, and returns the rest. On error, none of the batch is applied.
     fn apply_batch<'a>(
         &self,
         writer: &mut WriterState,
@@ -249,7 +249,8 @@ impl Replica {
         let mut changed = false;
         let mut taken = 0;
         for entry in entries {
-            // A seal is of the state right after its entry. Removed history must not be written again in the same batch.
+            // A seal covers the state immediately after its entry. Removed history must not be rewritten in the same
+            // batch.
             if batch.bytes() > BATCH_BYTES_MAX || last_seal(&batch.state) != seal_before || is_cleared(&batch.state) {
                 break;
             }
@@ -261,7 +262,7 @@ impl Replica {
                 }
                 apply::repeated_outcome(&batch, entry)?
             } else {
-                // SM-3: entries are applied in order, without a hole.
+                // SM-3: entries are applied in order, without gaps.
                 let expected = applied.map_or(0, |applied| applied.index + 1);
                 if index != expected {
                     return Err(StoreError::Hole { group: self.group, expected, found: index });
@@ -285,7 +286,8 @@ impl Replica {
             let tiles = self.leaves.lock().changes(&finished.added);
             finished.changes.extend(tiles);
             let written = self.tree.write(finished.changes);
-            // Readers take tree and record under this lock, so that the index in their response fits the data (SM-1).
+            // Readers pin the tree and read the record under this lock, so that the index in their response matches the
+            // data (SM-1).
             let mut state = self.state.write();
             let bytes = written.publish() + finished.outcome_bytes;
             if finished.state.level > state.level {
@@ -296,7 +298,7 @@ impl Replica {
             *state = finished.state;
             self.leaves.lock().extend(&finished.added);
             if is_sealed {
-                // So that nobody takes this replica for one that has missed the seal.
+                // Report the seal as in progress now, so that the replica never appears to have missed it.
                 self.seals.lock().is_stepping = true;
             }
             drop(state);
@@ -320,7 +322,7 @@ impl Replica {
         Ok(&entries[taken..])
     }
 
-    /// Takes a step of the seal that is being computed, and passes it to `done` after the last one. Returns whether steps are left.
+    /// Runs one step of the seal computation, and calls `on_done` after the last one. Returns whether steps remain.
     pub(super) fn seal_step(&self, done: impl FnOnce(Sealed) -> Result<(), StoreError>) -> Result<bool, StoreError> {
         let mut seals = self.seals.lock();
         let Some(mut sealing) = seals.next.take() else {
@@ -342,7 +344,7 @@ impl Replica {
         Ok(seals.next.is_some())
     }
 
-    /// The chain, if there is one, and whether a seal is being computed.
+    /// Returns the state of the chain, if any, and whether a seal is being computed.
     pub(super) fn chain_state(&self) -> (Option<ChainState>, bool) {
         let state = self.state.read();
         let chain = state.chain.as_ref().map(|chain| ChainState {
@@ -356,17 +358,17 @@ impl Replica {
         (chain, seals.is_stepping || seals.next.is_some())
     }
 
-    /// The chain as it is now; `None`: there is none.
+    /// Returns a point-in-time view of the chain, or `None` if there is no chain.
     pub(super) fn chain_reader(&self) -> Option<ChainReader> {
         let state = self.state.read();
         let chain = state.chain.clone()?;
-        // Pinned first: leaves count as pruned before they go.
+        // Pin first, because leaves are marked as pruned before they are removed.
         let pin = self.tree.pin();
         let leaves = self.leaves.lock().clone();
         Some(ChainReader { chain, leaves, pin })
     }
 
-    /// Removes the oldest leaves of the chain, so that about `bytes` stay.
+    /// Prunes the oldest leaves of the chain so that about `bytes` remain.
     pub(super) fn prune(&self, bytes: u64) {
         let writer = self.writer.lock();
         if !writer.replaced && !self.state.read().partition.is_frozen() {
@@ -375,7 +377,7 @@ impl Replica {
         }
     }
 
-    /// Persists what is applied now. Blocks for the disk, not for readers or further batches.
+    /// Persists the applied state. Blocks on disk I/O, but does not wait for readers or later batches.
     pub(super) fn flush(&self) -> Result<SnapshotMeta, StoreError> {
         self.flush_with(|flush, _| flush.write())
     }
@@ -391,7 +393,7 @@ impl Replica {
         let (meta, bytes, horizon) = {
             let mut writer = self.writer.lock();
             self.write_back(&mut writer);
-            // Before the memtable ends, so that it has all that was removed up to there.
+            // Read the horizon before sealing the memtable, so that the flush includes all removals up to it.
             let horizon = self.collected.lock().horizon();
             flush.seal();
             (self.applied(), self.written.load(Ordering::Acquire), horizon)
@@ -400,7 +402,7 @@ impl Replica {
         self.tree.set_horizon(horizon);
         self.flushed.fetch_max(bytes, Ordering::AcqRel);
         let mut persisted = self.persisted.lock();
-        // Of two flushes at the same time the later one may have ended first.
+        // Concurrent flushes can finish out of order.
         if meta.last_applied > persisted.last_applied {
             *persisted = meta;
         }
@@ -412,13 +414,15 @@ impl Replica {
         received_snapshot::is_received_snapshot(&self.tree.pin())
     }
 
-    /// Flushes the state record anew, by which the tree is no received snapshot any more ([`received_snapshot`]).
+    /// Rewrites and flushes the state record, so that the tree no longer counts as a received snapshot
+    /// ([`received_snapshot`]).
     pub(super) fn rewrite_state_record(&self) -> Result<(), StoreError> {
         self.writer.lock().needs_write_back = true;
         self.flush().map(drop)
     }
 
-    /// Makes the tree complete (SM-8): writes the state record, sessions, outcomes and the newest leaves to it, which batches do not.
+    /// Completes the tree (SM-8) by writing the data that batches keep in memory: the state record, sessions, outcomes
+    /// and the newest leaves.
     fn write_back(&self, writer: &mut WriterState) {
         if std::mem::take(&mut writer.needs_write_back) {
             let mut changes = writer.sessions.write_back();
@@ -429,34 +433,35 @@ impl Replica {
         }
     }
 
-    /// Merges files. Returns whether there was anything to merge. Blocks for the disk.
+    /// Runs one compaction and returns whether there was any work. Blocks on disk I/O.
     pub(super) fn merge(&self) -> Result<bool, StoreError> {
         self.tree.compact()
     }
 
-    /// The oldest revision that can be read, the newest one, and what is there by then.
+    /// Returns the oldest and newest readable revisions, with a matching pin of the tree.
     pub(super) fn readable(&self) -> (Revision, Revision, Pin) {
         let state = self.state.read();
         (state.oldest, state.clock, self.tree.pin())
     }
 
-    /// Whether it keeps pairs in memory that were written lately.
+    /// Returns whether the write cache contains any pairs.
     pub(super) fn has_recent_pairs(&self) -> bool {
         !self.writer.lock().recent.get_mut().is_empty()
     }
 
-    /// Gives memory back when nothing was written for some calls. `cache_bytes`: its share of the block cache's size from now on.
+    /// Resizes the write cache and frees its memory when idle. `cache_bytes` is this replica's share of the block cache
+    /// size.
     pub(super) fn shrink(&self, cache_bytes: u64) {
         let bytes_max = usize::try_from(cache_bytes / RECENT_DIVISOR).unwrap_or(usize::MAX);
         self.writer.lock().recent.get_mut().shrink(bytes_max);
     }
 
-    /// Looks at the state record.
+    /// Calls `inspect` with the state record.
     pub(super) fn with_state<T>(&self, look: impl FnOnce(&StateRecord) -> T) -> T {
         look(&self.state.read())
     }
 
-    /// Compares what is kept of keys in memory with the tree (SM-11, SM-12).
+    /// Verifies the write cache and the deleted ranges against the tree (SM-11, SM-12).
     #[cfg(feature = "simulation")]
     pub(super) fn check_memory(&self) -> Result<(), StoreError> {
         self.tree.check_gaps()?;
@@ -464,13 +469,13 @@ impl Replica {
         let pin = self.tree.pin();
         for (key, value) in writer.recent.borrow().pairs() {
             if pin.get(key)? != *value {
-                return Err(StoreError::Damaged("SM-11: a key is outdated in memory".into()));
+                return Err(StoreError::Damaged("SM-11: the write cache has a stale value".into()));
             }
         }
         Ok(())
     }
 
-    /// Pins the present state for a snapshot, with its record.
+    /// Pins the current state for a snapshot, and returns it with its state record.
     pub(super) fn pin(&self) -> (Pin, StateRecord) {
         let mut writer = self.writer.lock();
         self.write_back(&mut writer);

@@ -1,4 +1,4 @@
-//! Reads of one replica: which state they see, and which ones are refused.
+//! Validates and executes reads on one replica.
 
 use super::Replica;
 use crate::state::apply::{elections, expiry};
@@ -9,26 +9,27 @@ use mareedb_ipc::wire::FIRST_DATA_GROUP;
 use mareedb_ipc::wire::lasting::forwarded::{Query, ReadError, ReadRequest, ReadResponse};
 use mareedb_ipc::world::{Failpoint, failpoint};
 
-/// The most bytes that a range read returns, whatever limit it asks for.
+/// Maximum size of a range response, regardless of the requested limit.
 const PAGE_BYTES_MAX: usize = 8 << 20;
 
 impl Replica {
-    /// Pins the tree with what can be read of it, once this index is applied.
+    /// Returns a view of the current state, provided that `min_index` has been applied.
     pub(crate) fn view(&self, min_index: u64) -> Result<View, ReadError> {
         let state = self.state.read();
         let applied = state.meta.last_applied.map_or(0, |at| at.index);
-        // The keys of a later group come with its first state.
+        // A group created by a split has no keys until its initial state is installed.
         if self.group > FIRST_DATA_GROUP && state.meta.last_applied.is_none() {
             return Err(ReadError::NoReplica(self.group));
         }
-        // LIN-1: not before the leader's read index. LIN-2: what is applied is committed, whatever was asked.
+        // LIN-1: the leader's read index must be applied first. LIN-2: applied data is always committed, for any kind
+        // of read.
         if applied < min_index && !failpoint(Failpoint::ReadsUnapplied) {
             return Err(ReadError::NotApplied);
         }
         Ok(View::new(self.tree.pin(), &state, self.floor))
     }
 
-    /// Reads; never waits. The inner error is the caller's.
+    /// Executes a read without waiting for entries to be applied. The inner error is a rejection of the request.
     pub(crate) fn read(&self, request: &ReadRequest) -> Result<Result<ReadResponse, ReadError>, StoreError> {
         self.standing.check()?;
         let checked = self.view(request.min_index).and_then(|view| Ok((self.check(request, &view)?, view)));
@@ -68,7 +69,7 @@ impl Replica {
         Ok(Ok(response))
     }
 
-    /// Checks epoch, range and revision of a read. Returns where its past is, if it reads that.
+    /// Validates the epoch, range and revision of a read. For a historical read, returns the revision and its keyspace.
     fn check(&self, request: &ReadRequest, view: &View) -> Result<Option<At>, ReadError> {
         check_lengths(&request.query)?;
         match (&request.query, &view.state.range) {
@@ -96,7 +97,7 @@ impl Replica {
     }
 }
 
-/// Refuses keys and bounds that are too long for the engine, which would panic.
+/// Rejects keys and bounds that are long enough to make the engine panic.
 fn check_lengths(query: &Query) -> Result<(), ReadError> {
     let (bytes, max) = match query {
         Query::Get { key, .. } => (key.len(), KEY_BYTES_MAX),

@@ -1,17 +1,18 @@
-//! Recognises a received snapshot that the log may not have yet (SM-9).
+//! Recognises a received snapshot that the log may not have recorded yet (SM-9).
 //!
-//! A state machine is ahead of its log after a crash in the middle of an installation, but also when the end of the log is lost and
-//! acknowledged writes are missing. The sequence numbers in the tree tell the two apart: a received snapshot is written in key order, so
-//! that no election has a lower number than the state record, while a flush writes the record after all elections. The first flush comes
-//! when the log has the snapshot. This holds for directories of version 0.1, too.
+//! A state machine is ahead of its log after a crash during snapshot installation, but also when the tail of the log is
+//! lost together with acknowledged writes. Sequence numbers distinguish the two cases. A received snapshot is written
+//! in key order, so no election has a lower sequence number than the state record, whereas a flush writes the record
+//! after all elections. The first flush happens once the log has recorded the snapshot. This also holds for directories
+//! written by version 0.1.
 
 use crate::state::error::StoreError;
 use crate::state::keys;
 use crate::state::tree::{Pin, after_prefix};
 use std::ops::Bound;
 
-/// Whether a tree is a received snapshot that was not flushed since. Also `true` for any state without an election: it is from before the
-/// first leader, when nothing was acknowledged.
+/// Returns whether a tree is a received snapshot that has not been flushed since. Also returns `true` for a state
+/// without elections, which predates the first leader and any acknowledged write.
 pub(super) fn is_received_snapshot(pin: &Pin) -> Result<bool, StoreError> {
     let Some(state) = pin.written_at(keys::STATE_RECORD)? else {
         return Ok(false);

@@ -8,20 +8,20 @@ use crate::state::records::Version;
 use mareedb_ipc::wire::encode;
 use mareedb_trust::leaf::Write;
 
-/// The key that only a replica which differs has. Its value is the index of the entry that wrote it.
+/// The extra key of a diverged replica. Its value is the index of the entry that wrote it.
 pub(crate) const ODD_KEY: &[u8] = b"~odd-outcome";
 
-/// How a state machine differs. In both cases its digest and its checksums are right.
+/// The way in which a state machine diverges. In both cases its digest and checksums remain self-consistent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum OddOutcome {
-    /// An entry writes one key more, and gets another leaf.
+    /// An entry writes an extra key, which changes its leaf.
     Leaf,
-    /// An entry writes one key more, and its leaf does not show that. Only a seal finds it.
+    /// An entry writes an extra key without changing its leaf. Only a seal detects this.
     Pair,
 }
 
 impl Replica {
-    /// To be called before each entry is applied.
+    /// Injects the requested divergence, if any. Must be called before each entry is applied.
     pub(super) fn deviate(&self, batch: &mut Batch, index: u64) -> Result<(), StoreError> {
         let Some(odd) = self.next_odd.lock().take() else {
             return Ok(());

@@ -1,5 +1,7 @@
-//! Computes a seal: the Merkle root of a replica's whole state at one entry. The chain covers what was written; a seal covers what the files
-//! hold. On the way the state is counted anew, which shows an edit that has left the digest alone.
+//! Computes a seal, the Merkle root of a replica's entire state at one entry.
+//!
+//! The chain covers the writes, whereas a seal covers the contents of the files. The same pass recomputes the state's
+//! totals, which detects an edit that did not update the digest.
 
 pub(super) mod totals;
 
@@ -15,11 +17,11 @@ use std::ops::Bound;
 use std::sync::Arc;
 use totals::Totals;
 
-/// Bytes that are hashed in one step. Tests take several.
+/// Bytes hashed per step. Tests use a low value to force several steps.
 const STEP_BYTES: usize = if cfg!(test) { 256 } else { 1 << 20 };
 
-/// Whether a pair is sealed: all that replicas must agree on. The chain is, by the state record. Old versions are not: each replica collects
-/// them in its own time.
+/// Returns whether a seal covers this key, which it does for all data that replicas must agree on. The chain is covered
+/// through the state record. Old versions are excluded, because replicas collect them at different times.
 pub(super) fn is_sealed(key: &[u8]) -> bool {
     digest::is_in_digest(key) || matches!(key.first(), Some(b'e' | b's'))
 }
@@ -28,12 +30,12 @@ pub(super) fn is_sealed(key: &[u8]) -> bool {
 #[derive(Clone, Default)]
 pub(super) struct SealTree {
     tree: Frontier,
-    /// Bytes of their keys and values.
+    /// Total size of the sealed keys and values.
     pub(super) bytes: u64,
 }
 
 impl SealTree {
-    /// Adds the next pairs in key order, and passes over those that are not sealed.
+    /// Adds the next pairs in key order, skipping those that a seal does not cover.
     pub(super) fn extend<'a>(&mut self, pairs: impl Iterator<Item = (&'a [u8], &'a [u8])>) {
         for (key, value) in pairs.filter(|(key, _)| is_sealed(key)) {
             self.bytes += (key.len() + value.len()) as u64;
@@ -41,7 +43,7 @@ impl SealTree {
         }
     }
 
-    /// The seal of the state with this record.
+    /// Returns the seal of the state whose record is `state`.
     pub(super) fn head(&self, state: &StateRecord) -> Head {
         Head { size: state.chain.as_ref().map_or(0, |chain| chain.tree.size()), root: self.tree.root() }
     }
@@ -54,26 +56,26 @@ pub(super) struct Sealing {
     next_key: Vec<u8>,
     tree: SealTree,
     totals: Totals,
-    /// The first thing that was found wrong.
+    /// The first inconsistency found.
     flaw: Option<String>,
 }
 
-/// A seal that is computed.
+/// A completed seal.
 pub(super) struct Sealed {
     pub(super) head: Head,
-    /// Bytes of the pairs that it covers.
+    /// Total size of the pairs that the seal covers.
     pub(super) bytes: u64,
-    /// Why the state is not what its own record says.
+    /// A description of the mismatch between the state and its own record, if any.
     pub(super) flaw: Option<String>,
 }
 
 impl Sealing {
-    /// `pairs`: a complete tree (SM-8) with this record.
+    /// Starts a seal computation. `pairs` must be a complete tree (SM-8) whose record is `state`.
     pub(super) fn new(pairs: Arc<Held>, state: StateRecord) -> Sealing {
         Sealing { pairs, state, next_key: Vec::new(), tree: SealTree::default(), totals: Totals::default(), flaw: None }
     }
 
-    /// Hashes the next pairs. `None`: there are more. Blocks for the disk.
+    /// Hashes the next chunk of pairs. Returns the seal when finished, or `None` if pairs remain. Blocks on disk I/O.
     pub(super) fn step(&mut self, range: &KeyRange) -> Result<Option<Sealed>, StoreError> {
         let from = Bound::Included(std::mem::take(&mut self.next_key));
         let (pairs, next) = chunk(self.pairs.range(from, Bound::Unbounded), STEP_BYTES)?;

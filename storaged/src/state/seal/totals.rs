@@ -1,11 +1,12 @@
-//! Counts a state anew, pair by pair, and compares it with what its state record says: for received snapshots, and for seals.
+//! Recomputes the totals of a state from its pairs and compares them with its state record. Used for received snapshots
+//! and for seals.
 
 use crate::state::chain::TilesCheck;
 use crate::state::engine;
 use crate::state::records::{self, StateRecord, VersionRef, digest};
 use mareedb_ipc::wire::lasting::log::KeyRange;
 
-/// What a state record says of the pairs beside it.
+/// Totals over the pairs of a state, which must match its state record.
 #[derive(Clone, Default)]
 pub(crate) struct Totals {
     digest: u128,
@@ -16,18 +17,18 @@ pub(crate) struct Totals {
 }
 
 impl Totals {
-    /// Checks the next pair in key order, and counts it.
+    /// Validates and counts the next pair in key order.
     ///
     /// # Errors
-    /// What is wrong with it.
+    /// Returns a description of the problem if the pair is invalid.
     pub(crate) fn add(&mut self, key: &[u8], value: &[u8], range: &KeyRange) -> Result<(), String> {
         if key.len() > engine::KEY_BYTES_MAX || !records::is_record(key, value) {
-            return Err("a pair is no record".into());
+            return Err("a key-value pair is not a valid record".into());
         }
         match key[0] {
             b'd' => {
                 if !range.contains(&key[1..]) {
-                    return Err("a key outside the range".into());
+                    return Err("a key is outside the replica's range".into());
                 }
                 let version = VersionRef::decode(value).map_err(|error| error.to_string())?;
                 let bytes = key.len() - 1 + version.value.map_or(0, <[u8]>::len);
@@ -44,18 +45,18 @@ impl Totals {
         Ok(())
     }
 
-    /// Checks that the pairs are the state of this record: DET-1, SM-5, TL-1, and that none is missing (SM-8).
+    /// Checks that the pairs match the state record (DET-1, SM-5, TL-1) and that none is missing (SM-8).
     ///
     /// # Errors
-    /// What differs.
+    /// Returns a description of the mismatch.
     pub(crate) fn check(&self, state: &StateRecord) -> Result<(), String> {
         if (self.digest, self.data_bytes) != (state.digest, state.data_bytes)
             || (self.idempotency_keys, self.elections) != (state.idempotency_keys, state.elections)
         {
-            return Err("it is not the state that its record describes".into());
+            return Err("the data does not match the state record".into());
         }
         if !self.tiles.is_chain(state.chain.as_ref()) {
-            return Err("its leaves are not the chain that its record describes".into());
+            return Err("the chain's leaves do not match the state record".into());
         }
         Ok(())
     }

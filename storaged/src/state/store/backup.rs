@@ -1,9 +1,10 @@
-//! Reads a backup: all that clients see of one moment, from a pinned state (ADR 42).
+//! Reads a backup, a point-in-time image of all client-visible data, from a pinned state (ADR 42).
 //!
-//! First come the retained prefixes, the leases and the idempotency keys, which have no history. The keys come last. They have one: so a
-//! backup that has got there goes on without its pin, at any replica, while its revision can be read. A cursor is the next pair's key.
+//! Retained prefixes, leases and idempotency keys have no history, so they come first. User keys come last. A backup
+//! that has reached them can continue without its pin, on any replica, for as long as its revision is readable. A
+//! cursor is the key of the next pair.
 //!
-//! Each of several partitions has a pin of its own, and is read as of one revision that all have passed.
+//! With several partitions, each has its own pin and is read at a common revision that all have reached.
 
 use super::Store;
 use super::snapshot::OpenSnapshot;
@@ -24,15 +25,15 @@ use mareedb_ipc::wire::{GroupId, RandomId, Revision};
 use std::collections::BTreeMap;
 use std::ops::Bound;
 
-/// The keyspaces of a backup before its keys.
+/// The keyspaces that precede the user keys in a backup.
 const SPACES: [u8; 2] = *b"li";
-/// The most bytes that a record takes besides its keys and values.
+/// Maximum overhead of a record beyond its keys and values.
 const RECORD_EXTRA_BYTES: usize = 64;
 
-/// Backups that are read from one node at once. Each keeps files and memory.
+/// Maximum number of concurrent backups per node. Each one pins files and memory.
 pub(crate) const PINS_MAX: usize = 4;
 
-/// The record of a key. Of a TTL it has what was left at the backup's moment.
+/// Returns the backup record of a key, with the TTL that remained at the backup point.
 fn item_record(mut item: Item, state: &StateRecord, moment: &BackupMoment) -> Record {
     if let Some(expiry) = &mut item.expiry {
         expiry.due_ms = expiry::left_ms(state, expiry.due_ms, moment.clock_ms);
@@ -40,13 +41,13 @@ fn item_record(mut item: Item, state: &StateRecord, moment: &BackupMoment) -> Re
     Record::Item(item)
 }
 
-/// `None`: the pair is not backed up.
+/// Converts a lease or idempotency pair into a backup record, or returns `None` if it is not backed up.
 fn record(key: &[u8], value: &Bytes, state: &StateRecord, moment: &BackupMoment) -> Result<Option<Record>, StoreError> {
-    let damaged = || StoreError::Damaged("a key of a backup".into());
+    let damaged = || StoreError::Damaged("invalid key found during a backup".into());
     Ok(match key[0] {
         b'l' if !state.partition.has_leases() => None,
         b'l' => {
-            // One that has ended comes back for a moment, since it has keys.
+            // An expired or revoked lease is restored briefly, because it still has keys.
             let lease: Lease = records::read(value)?;
             let left_ms = lease.has_expired.map_or(expiry::left_ms(state, lease.due_ms, moment.clock_ms), |_| 0);
             Some(Record::Lease {
@@ -59,9 +60,9 @@ fn record(key: &[u8], value: &Bytes, state: &StateRecord, moment: &BackupMoment)
         b'i' => {
             let IdempotencyRecord { fingerprint, at, outcome } = records::read(value)?;
             let key = String::from_utf8(key[1..].to_vec()).map_err(|_| damaged())?;
-            // In BFT mode their names and fingerprints hold for its validators only.
+            // In BFT mode, record names and fingerprints are valid only for this cluster's validators.
             let is_kept = !state.is_bft && state.logged_ms.saturating_sub(at) <= state.rules.idempotency_ttl_ms;
-            // What it has written may be later than the backup.
+            // The request's writes may be newer than the backup.
             let is_in_time = state.clock == moment.revision
                 || matches!(records::read(&outcome), Ok(Outcome::Done(done)) if done.revision <= moment.revision);
             (is_kept && is_in_time).then_some(Record::IdempotencyKey { key, fingerprint, outcome })
@@ -70,10 +71,10 @@ fn record(key: &[u8], value: &Bytes, state: &StateRecord, moment: &BackupMoment)
     })
 }
 
-/// Records, each with the cursor that leads to it.
+/// An iterator over backup records, each with the cursor that points to it.
 type Records<'a> = Box<dyn Iterator<Item = Result<(Vec<u8>, Record), StoreError>> + 'a>;
 
-/// The records of a pinned state from a cursor on.
+/// Returns the records of a pinned state, starting at `cursor`.
 fn pinned<'a>(snapshot: &'a OpenSnapshot, moment: &'a BackupMoment, cursor: &'a [u8]) -> Records<'a> {
     let spaces = SPACES.into_iter().skip_while(|space| cursor.first().is_some_and(|first| first != space));
     let pairs = spaces.flat_map(move |space| {
@@ -100,12 +101,13 @@ fn item_records<'a>(
     Box::new(items.map(move |item| item.map(|item| (keys::current(&item.key), item_record(item, state, moment)))))
 }
 
-/// What the pins of one backup have in common.
+/// Returns the part of a pin id that all pins of one backup share.
 fn backup_of(pin: RandomId) -> u128 {
     pin.0 >> u32::BITS
 }
 
-/// Adds the first records to `found`, at least one. Returns them with the cursor of the next one.
+/// Appends records to `found` up to `bytes_max`, without leaving the page empty. Returns the page and the cursor of the
+/// next record.
 fn page(
     mut found: Vec<Record>,
     records: Records<'_>,
@@ -124,15 +126,15 @@ fn page(
 }
 
 impl Store {
-    /// Pins the present state. The pin ends with the last page, or when it is not used for ten minutes.
+    /// Pins the current state. The pin is released after the last page, or after ten idle minutes.
     pub(super) fn begin_backup(&self, group: GroupId) -> Result<BackupMoment, StoreError> {
         let (pin, _) = self.open_snapshot(group)?;
         self.limit_pins(pin);
         let state = &self.use_snapshot(pin)?.record;
         if state.partition.range.is_some() {
-            // It was split since the inquiry was checked, and does not have all keys.
+            // The partition was split after the query was validated, so it no longer has all keys.
             self.close_snapshot(pin);
-            return Err(StoreError::Refused("it has been split".into()));
+            return Err(StoreError::Refused("the partition was split while the backup was starting; retry the backup".into()));
         }
         Ok(BackupMoment {
             pin,
@@ -142,7 +144,7 @@ impl Store {
         })
     }
 
-    /// Pins one of several partitions, for a backup as of a revision. The inner error is the caller's.
+    /// Pins one of several partitions for a backup at `revision`. The inner error is a rejection of the query.
     pub(super) fn pin_backup(
         &self,
         inquiry: &Inquiry,
@@ -153,7 +155,7 @@ impl Store {
         let snapshot = self.use_snapshot(opened)?;
         self.close_snapshot(opened);
         let state = &snapshot.record;
-        // It may have been split since the inquiry was checked.
+        // The partition may have been split after the query was validated.
         let epoch = state.partition.range.as_ref().map_or(inquiry.epoch, |range| range.epoch);
         if epoch != inquiry.epoch {
             return Ok(Err(ReadError::WrongEpoch { epoch }));
@@ -174,12 +176,12 @@ impl Store {
     pub(super) fn keep_backup(&self, backup: RandomId) {
         let pins = self.0.backup_pins.lock().clone();
         for pin in pins.into_iter().filter(|pin| backup_of(*pin) == backup_of(backup)) {
-            // It may be closed.
+            // The pin may already be closed.
             let _ = self.use_snapshot(pin);
         }
     }
 
-    /// Counts a new pin. If there are too many backups, it closes the one that was not read for longest.
+    /// Registers a new pin. If there are too many backups, closes the least recently used one.
     fn limit_pins(&self, new: RandomId) {
         let mut pins = self.0.backup_pins.lock();
         let mut open = self.0.open_snapshots.lock();
@@ -198,7 +200,8 @@ impl Store {
         pins.push(new);
     }
 
-    /// The next page of a backup, of a partition that had this epoch then. The inner error is the caller's.
+    /// Reads the next page of a backup. `epoch` is the partition's epoch when it was pinned. The inner error is a
+    /// rejection of the query.
     pub(super) fn read_backup(
         &self,
         replica: &Replica,
@@ -228,7 +231,7 @@ impl Store {
                     retained.map(|it| Record::Retention { prefix: it.prefix.clone(), history_ms: it.history_ms });
                 let records = pinned(&snapshot, moment, cursor);
                 if state.partition.range.is_some() && !cursor.starts_with(b"d") {
-                    // The keys of all partitions come after all else.
+                    // The other records of all partitions must precede any user keys.
                     let others = records.take_while(|record| !matches!(record, Ok((_, Record::Item(_)))));
                     let (records, next) = page(first.collect(), Box::new(others), bytes_max)?;
                     (records, next.or(Some(Bytes::from_static(b"d"))))

@@ -13,7 +13,7 @@ use std::io;
 use std::path::Path;
 
 const FILE_NAME: &str = "ballast";
-/// Ordinary flushes and merges leave this much free, so only a cleanup can use the released space.
+/// Ordinary flushes and compactions leave this much free, so only a cleanup can use the released space.
 const BALLAST_BYTES: u64 = RESERVE_BYTES;
 
 fn allocate(path: &Path) -> io::Result<()> {

@@ -10,19 +10,19 @@ use std::sync::atomic::Ordering;
 
 /// Space for a log segment, a flush, and the bytes that flushes leave free.
 const WORKING_BYTES: u64 = 48 << 20;
-/// The most space that is reserved for merges. Larger trees are cleaned up in steps that need less.
+/// Maximum space reserved for compactions. Larger trees are cleaned up in steps that need less.
 const MERGE_BYTES_MAX: u64 = 3 << 29;
 /// With less data than this nothing is reserved, because deleting it would not help.
 const STORED_BYTES_MIN: u64 = 4 << 20;
 /// The reserve is at most this multiple of the data, so that a very small disk remains usable.
 const STORED_FACTOR: u64 = 4;
 
-/// The free bytes below which writes are rejected.
+/// The free space thresholds below which writes are rejected.
 #[derive(Debug, Default)]
 pub(crate) struct Reserve {
     /// The limit for writes that add data.
     pub(crate) puts: u64,
-    /// The limit for deletes. It is 0 unless the space of earlier deletes is about to come back.
+    /// The limit for deletes. It is 0 unless the space of earlier deletes is about to be reclaimed.
     pub(crate) deletes: u64,
 }
 
@@ -34,7 +34,7 @@ impl Store {
             let (bytes, disk_bytes) = (replica.tree().table_bytes(), replica.disk_bytes());
             tables += bytes;
             live_tables = bytes.min(replica.with_state(|state| state.data_bytes)).max(live_tables);
-            // Below this level an idle leader logs no time, so only further writes end the history.
+            // Below this format level an idle leader logs no time, so history expires only with further writes.
             is_pending |= replica.level() >= WATCH_LEVEL && replica.cleanup.lock().is_pending(disk_bytes);
         }
         let unflushed = self.unflushed_bytes();

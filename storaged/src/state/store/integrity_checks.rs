@@ -1,4 +1,4 @@
-//! The work by which a node checks its own state: seals, and the scrub of its files.
+//! Background checks of a node's own state: computing seals and scrubbing files.
 
 use super::Store;
 use crate::state::error::StoreError;
@@ -7,14 +7,14 @@ use crate::state::seal::Sealed;
 use mareedb_ipc::wire::lasting::tamperlock::{CHAIN_LEVEL, Standing};
 use std::sync::atomic::Ordering;
 
-/// Replicas whose files one round looks at. More of them take turns.
+/// Maximum number of replicas scrubbed per round. If there are more, they are visited round-robin.
 const SCRUBBED_MAX: usize = 32;
 
 impl Store {
-    /// Takes one step of each seal that is being computed. Returns whether more are left. Blocks for the disk.
+    /// Runs one step of each seal computation. Returns whether steps remain. Blocks on disk I/O.
     ///
     /// # Errors
-    /// The disk.
+    /// Returns an error if disk I/O fails.
     pub fn compute_seals(&self) -> Result<bool, StoreError> {
         let mut more = false;
         for replica in self.all_replicas() {
@@ -27,21 +27,22 @@ impl Store {
     fn take_seal(&self, replica: &Replica, sealed: Sealed) -> Result<(), StoreError> {
         let Sealed { head, flaw, .. } = sealed;
         let flaw = flaw.map(|flaw| format!("{}: {flaw}", replica.tree().dir().display()));
-        // Before its root shows: the root of a state that is known to be wrong outvotes nobody.
+        // Quarantine before publishing the root, so that a state known to be wrong cannot outvote another replica.
         let checked = flaw.map_or(Ok(()), |what| Err(StoreError::Damaged(what)));
         self.audited(replica, checked)?;
         let keep = |standing: &mut Standing| standing.seal = Some(head);
         replica.standing.change(keep);
-        tracing::info!(group = %replica.group, size = head.size, "the seal is computed");
+        tracing::info!(group = %replica.group, size = head.size, "seal computed");
         let saved = self.save_standings();
         self.announce_chain_news(replica.group);
         saved
     }
 
-    /// Reads the files that are due, and saves the standings. To be called once a second. Blocks for the disk.
+    /// Verifies the files that are due and saves each replica's integrity status. Must be called once per second.
+    /// Blocks on disk I/O.
     ///
     /// # Errors
-    /// The disk.
+    /// Returns an error if disk I/O fails.
     pub fn scrub(&self) -> Result<(), StoreError> {
         #[cfg(feature = "faults")]
         self.take_odd_request();
@@ -64,12 +65,13 @@ impl Store {
         self.save_standings()
     }
 
-    /// `None`: damage was found. A replica that nobody can heal serves on: reads that meet the damage fail, and all others are right.
+    /// Handles the result of an integrity check, and returns `None` if it found damage. A replica with no peers to
+    /// rebuild from keeps serving: reads that hit the damage fail, and all others are correct.
     fn audited<T>(&self, replica: &Replica, done: Result<T, StoreError>) -> Result<Option<T>, StoreError> {
         match self.contain(replica, done) {
             Err(StoreError::Quarantined(_)) => Ok(None),
             Err(StoreError::Damaged(what)) => {
-                tracing::error!(group = %replica.group, "the state is damaged, and no other node has a copy: {what}");
+                tracing::error!(group = %replica.group, "the state is damaged, and no other node has a replica to rebuild it from: {what}");
                 Ok(None)
             }
             done => done.map(Some),

@@ -1,4 +1,4 @@
-//! Replicas come and go: the manifest lists them, and each has the directory of a tree.
+//! Creates and drops replicas. Each replica has a manifest entry and a tree directory.
 
 use super::{Store, tree_dir};
 use crate::state::error::StoreError;
@@ -10,25 +10,25 @@ use mareedb_ipc::wire::lasting::tamperlock::Standing;
 use mareedb_ipc::wire::{GroupId, ReplicaId};
 use std::sync::Arc;
 
-/// A replica whose files are still there.
+/// A dropped replica whose files have not been removed yet.
 pub(super) struct Dropped {
     replica: Arc<Replica>,
-    /// Whether the manifest on the disk is without it.
+    /// Whether the manifest on disk reflects the drop.
     is_saved: bool,
 }
 
 impl Store {
-    /// Creates an empty replica, durably. Does nothing if it is there.
+    /// Durably creates an empty replica. Does nothing if it already exists.
     ///
     /// # Errors
-    /// The group has another replica here (RAFT-5), or the disk.
+    /// Returns an error if the group has a different replica on this node (RAFT-5), or if disk I/O fails.
     pub fn create_replica(&self, group: GroupId, id: ReplicaId, range: KeyRange) -> Result<(), StoreError> {
         let mut manifest = self.0.manifest.lock();
         if let Some(listed) = manifest.replicas.iter().find(|listed| listed.group == group) {
             return if listed.replica == id {
                 Ok(())
             } else {
-                Err(StoreError::Refused(format!("RAFT-5: {group} is replica {} here, not {id}", listed.replica)))
+                Err(StoreError::Refused(format!("RAFT-5: {group} has replica {} on this node, not {id}", listed.replica)))
             };
         }
         let mut next = manifest.clone();
@@ -41,7 +41,7 @@ impl Store {
             Ok(tree)
         });
         if let Err(StoreError::Io(_)) = &made {
-            // Its number is given out again.
+            // The tree number will be allocated again.
             let _ = std::fs::remove_dir_all(&dir);
         }
         let tree = made?;
@@ -50,18 +50,19 @@ impl Store {
         Ok(())
     }
 
-    /// Removes a replica, of which the log knows nothing or has the drop. Does nothing if it is not there. Its files go with the next
-    /// [`Store::maintain`]: that may take seconds.
+    /// Drops a replica that the log does not know or has recorded as dropped. Does nothing if it does not exist.
+    /// Removing its files can take seconds, so that is left to the next [`Store::maintain`].
     ///
     /// # Errors
-    /// The disk, unless it is full: the manifest is then written later, and a start before that drops the replica again.
+    /// Returns an error if disk I/O fails. A full disk is not an error: the manifest is written later, and a restart
+    /// before then drops the replica again.
     pub fn drop_replica(&self, group: GroupId, id: ReplicaId) -> Result<(), StoreError> {
         let Some(replica) = self.replica(group).ok().filter(|replica| replica.id == id) else {
             return Ok(());
         };
         self.drop_incoming_of(group);
         let mut manifest = self.0.manifest.lock();
-        // From here on nothing is applied to it.
+        // From here on no entry is applied to the replica.
         let mut writer = replica.lock_writer();
         let mut next = manifest.clone();
         next.replicas.retain(|listed| listed.group != group);
@@ -97,7 +98,8 @@ impl Store {
             replica.abandon();
             let listed = tree_dir(self.dir(), replica.tree_number);
             if replica.tree().dir() != listed {
-                // It could not be opened, and an empty one stood in. What stays, the next start removes.
+                // The tree was unreadable and replaced by a placeholder. If the removal fails, the next start cleans
+                // up.
                 let _ = std::fs::remove_dir_all(listed);
             }
         }

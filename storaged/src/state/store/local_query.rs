@@ -1,4 +1,5 @@
-//! Answers what gatewayd asks besides keys: changes, leases, what is due, the parts of a backup.
+//! Serves gatewayd's local queries, which cover everything except key reads: changes, leases, due expirations and
+//! backup pages.
 
 use super::Store;
 use crate::state::error::StoreError;
@@ -14,16 +15,16 @@ use mareedb_ipc::wire::lasting::forwarded::ReadError;
 use mareedb_ipc::wire::lasting::inquiry::{Answer, Inquiry, InquiryError, LeaseStatus, Question, ReplicaStatus};
 use std::ops::Bound;
 
-/// The most bytes of an answer, unless it has only one item.
+/// Maximum size of a response with more than one item.
 const ANSWER_BYTES_MAX: usize = 1 << 20;
-/// The most bytes of a lease in an answer, and of what a key takes besides itself.
+/// Maximum fixed overhead of a lease or key in a response.
 const NUMBERS_BYTES: usize = 32;
-/// The most items of a lease in one answer. Each is read with its value.
+/// Maximum number of a lease's items per response. Each item is read with its value.
 const LEASE_ITEMS_MAX: usize = 256;
 
 impl Store {
-    /// Answers an inquiry, so that it fits a message of `message_bytes`. Never waits: if the index is not applied yet, the result is
-    /// [`ReadError::NotApplied`].
+    /// Executes a local query, limiting the response to fit a message of `message_bytes`. Returns
+    /// [`ReadError::NotApplied`] instead of waiting if the index is not applied yet.
     ///
     /// # Errors
     /// See [`InquiryError`].
@@ -42,7 +43,7 @@ impl Store {
             _ => None,
         };
         let replica = match self.replica(inquiry.group) {
-            // One that has moved back is empty at first.
+            // A replica that has moved back is initially empty.
             Ok(replica) if replica.applied().last_applied.is_some() => Some(replica),
             other => pinned().or(other.ok()),
         };
@@ -65,13 +66,13 @@ impl Store {
                 && (replica.with_state(|state| state.extension.due_pairs + state.extension.leases > 0)
                     || replica.awaits_history())
         });
-        // Who asks needs no prefixes, and there may be a thousand groups.
+        // Omit the prefixes: the caller does not need them, and there may be a thousand groups.
         let status =
             |replica: &Replica| Some(ReplicaStatus { retained: Vec::new(), ..status(replica, &replica.view(0).ok()?) });
         Answer::Expiring(expiring.filter_map(|replica| Some((replica.group, status(&replica)?))).collect())
     }
 
-    /// The inner error is the caller's.
+    /// Executes a local query on one replica. The inner error is a rejection of the query.
     fn answer(
         &self,
         replica: &Replica,
@@ -79,7 +80,7 @@ impl Store {
         bytes_max: usize,
     ) -> Result<Result<Answer, InquiryError>, StoreError> {
         replica.standing.check()?;
-        // Before the tree is pinned: from then on it keeps changes.
+        // Read the level before pinning, so that the pinned tree is known to record changes.
         let has_changes = replica.level() >= WATCH_LEVEL;
         let view = match replica.view(inquiry.min_index) {
             Ok(view) => view,
@@ -87,11 +88,11 @@ impl Store {
         };
         let fits = view.check_range(|range| match &inquiry.question {
             Question::Versions { key, .. } => range.contains(key),
-            // Its pin has the range of its time.
+            // A backup uses the range that the partition had when it was pinned.
             Question::Backup { .. } => true,
             _ => inquiry.epoch == 0 || inquiry.epoch == range.epoch,
         });
-        // A replica that has not applied a split yet does not know the epoch that it has brought.
+        // A replica that has not applied a split yet does not know the new epoch.
         let is_behind = view.state.range.is_none() && inquiry.epoch > replica.range.epoch;
         if let Err(elsewhere) = fits.and(if is_behind { Err(ReadError::NotApplied) } else { Ok(()) }) {
             return Ok(Err(elsewhere.into()));
@@ -163,7 +164,7 @@ fn leases(view: &View, from: u64, limit: usize) -> Result<Answer, StoreError> {
             break;
         }
         let (key, value) = pair?;
-        let id = keys::parse_lease(&key).ok_or_else(|| StoreError::Damaged("a lease's key".into()))?;
+        let id = keys::parse_lease(&key).ok_or_else(|| StoreError::Damaged("invalid lease key".into()))?;
         let Lease { ttl_ms, unix_ms, has_expired, by, .. } = records::read(&value)?;
         if has_expired.is_none() {
             found.push(LeaseStatus { id, ttl_ms, unix_ms, by });
@@ -172,7 +173,7 @@ fn leases(view: &View, from: u64, limit: usize) -> Result<Answer, StoreError> {
     Ok(Answer::Leases(found))
 }
 
-/// The keys of a lease that lie in this partition, from `from` on.
+/// Returns a lease's keys in this partition, starting at `from`.
 fn keys_of_lease<'a>(
     view: &'a View,
     lease: u64,
@@ -181,7 +182,7 @@ fn keys_of_lease<'a>(
     let pairs = view.pin.range(Bound::Included(keys::leased(lease, from)), after_prefix(&keys::leased(lease, b"")));
     let all = pairs.map(|pair| {
         let (pair, _) = pair?;
-        let key = keys::parse_leased(&pair).ok_or_else(|| StoreError::Damaged("a key of a lease".into()))?;
+        let key = keys::parse_leased(&pair).ok_or_else(|| StoreError::Damaged("invalid key in the lease index".into()))?;
         Ok(Bytes::copy_from_slice(key))
     });
     all.filter(|key| key.as_ref().map_or(true, |key: &Bytes| view.check_range(|range| range.contains(key)).is_ok()))

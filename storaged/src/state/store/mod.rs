@@ -34,7 +34,7 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, OnceLock};
 
-/// Damage that was found, or what a newer version wrote.
+/// A description of data that is damaged or was written by a newer version.
 struct Unreadable {
     what: String,
     is_newer: bool,
@@ -55,29 +55,29 @@ struct Shared {
     options: StoreOptions,
     cache: Arc<Cache>,
     manifest: Mutex<Manifest>,
-    /// Why it is unknown which manifest a crash would leave.
+    /// The error that left it unknown which manifest would survive a crash, if any.
     unsettled: Mutex<Option<String>>,
     replicas: RwLock<BTreeMap<GroupId, Arc<Replica>>>,
     open_snapshots: Mutex<HashMap<RandomId, Arc<OpenSnapshot>>>,
-    /// Those of them that backups have opened. Some may be closed.
+    /// The ids of the snapshots that backups have opened. Some may already be closed.
     backup_pins: Mutex<Vec<RandomId>>,
     incoming: Mutex<HashMap<RandomId, Arc<Mutex<IncomingSnapshot>>>>,
-    /// Trees of children that no manifest names yet.
+    /// Cloned trees of child partitions that are not in the manifest yet.
     cuts: Mutex<BTreeMap<GroupId, split::Cut>>,
     dropped: Mutex<Vec<lifecycle::Dropped>>,
-    /// Counts the replicas that were scrubbed, while they take turns.
+    /// The round-robin position of the scrub.
     scrubbed: std::sync::atomic::AtomicUsize,
-    /// See [`Store::has_space_news`].
+    /// See [`Store::take_space_changed`].
     reported_unflushed: std::sync::atomic::AtomicU64,
     listeners: RwLock<Vec<Listener>>,
-    /// The first damage that a call has found.
+    /// The first damage that any operation has found.
     damage: OnceLock<Unreadable>,
     has_chain_news: AtomicBool,
     chain_news: Mutex<std::collections::BTreeSet<GroupId>>,
     has_partition_news: AtomicBool,
 }
 
-/// Called after each batch and each installed snapshot.
+/// A callback that runs after each batch and each installed snapshot.
 pub type Listener = Arc<dyn Fn() + Send + Sync>;
 
 impl Shared {
@@ -93,8 +93,8 @@ impl Shared {
         Ok(())
     }
 
-    /// Fails if it is unknown which trees a crash would leave. Then nothing is persisted any more: it might be in a tree that is lost, while
-    /// the log purges it.
+    /// Fails if it is unknown which trees would survive a crash. Nothing may be persisted in that case: the log would
+    /// purge entries that exist only in a tree that may be lost.
     fn check_settled(&self) -> Result<(), StoreError> {
         match &*self.unsettled.lock() {
             Some(why) => Err(StoreError::Unsettled(why.clone())),
@@ -108,14 +108,15 @@ pub(super) fn tree_dir(dir: &Path, number: u64) -> PathBuf {
 }
 
 impl Store {
-    /// Opens the store, or creates an empty one. Trees that the manifest does not name are removed. No other store over the same directory
-    /// may be open.
+    /// Opens the store or creates an empty one, and removes trees that are not in the manifest. No other store may be
+    /// open on the same directory.
     ///
     /// # Errors
-    /// Damage (SM-2) of a replica that no other one can heal, or the disk.
+    /// Returns an error if disk I/O fails, or if a replica is damaged (SM-2) and has no peers to rebuild from.
     pub fn open(options: StoreOptions) -> Result<Store, StoreError> {
         std::fs::create_dir_all(&options.dir)?;
-        // Also if it was there: a predecessor may have been killed before it had synced the directory, or its last manifest.
+        // Sync even if the directory existed: the previous process may have been killed before syncing it or its last
+        // manifest.
         for dir in options.dir.ancestors().take(2) {
             sync_dir(dir)?;
         }
@@ -148,7 +149,7 @@ impl Store {
         })))
     }
 
-    /// Takes the number of a new tree, durably.
+    /// Durably allocates the number of a new tree.
     fn take_tree_number(&self) -> Result<u64, StoreError> {
         let mut manifest = self.0.manifest.lock();
         let mut next = manifest.clone();
@@ -157,16 +158,16 @@ impl Store {
         Ok(number)
     }
 
-    /// Blocks calls until it is dropped.
+    /// Blocks store operations until the returned guard is dropped.
     #[cfg(test)]
     pub(crate) fn hold_replicas(&self) -> impl Sized {
         self.0.replicas.write()
     }
 
-    /// Reads of ranges stand still meanwhile.
+    /// Runs `action` while the group's range reads are blocked.
     #[cfg(test)]
     pub(crate) fn hold_ranges<T>(&self, group: GroupId, meanwhile: impl FnOnce() -> T) -> T {
-        let replica = self.replica(group).expect("it is there");
+        let replica = self.replica(group).expect("the replica exists");
         let _held = replica.tree().hold_ranges();
         meanwhile()
     }
@@ -179,43 +180,46 @@ impl Store {
         self.0.replicas.read().values().cloned().collect()
     }
 
-    /// Directory of manifest and trees.
+    /// Returns the directory that contains the manifest and the trees.
     pub fn dir(&self) -> &Path {
         &self.0.options.dir
     }
 
-    /// Whether this replica was created.
+    /// Returns whether the given replica exists.
     pub fn has(&self, group: GroupId, id: ReplicaId) -> bool {
         self.replica(group).is_ok_and(|replica| replica.id == id)
     }
 
-    /// All replicas with their ranges.
+    /// Returns all replicas with their ranges.
     pub fn replicas(&self) -> Vec<(GroupId, ReplicaId, KeyRange)> {
         self.0.replicas.read().values().map(|replica| (replica.group, replica.id, replica.range.clone())).collect()
     }
 
-    /// How far a group is applied.
+    /// Returns a group's applied position.
     pub fn applied(&self, group: GroupId) -> Option<SnapshotMeta> {
         Some(self.replica(group).ok()?.applied())
     }
 
-    /// The highest level of a group.
+    /// Returns the highest format level of any group.
     pub fn level(&self) -> u32 {
         let replicas = self.0.replicas.read();
         let levels = replicas.values().map(|replica| replica.level());
         levels.max().unwrap_or(0)
     }
 
-    /// How far a group is in tree files.
+    /// Returns the position up to which a group's state has been flushed.
     pub fn persisted(&self, group: GroupId) -> Option<SnapshotMeta> {
         Some(self.replica(group).ok()?.persisted())
     }
 
-    /// Applies entries, which must follow the last applied one; those that are applied already change nothing. Returns the outcomes of
-    /// commands from index `results_from` on, the first 16 MiB of them. A replica in quarantine applies nothing, and has none.
+    /// Applies entries, which must follow the last applied one. Already applied entries have no effect.
+    ///
+    /// Returns up to 16 MiB of command outcomes, starting at index `results_from`. A replica in quarantine applies
+    /// nothing and returns no outcomes.
     ///
     /// # Errors
-    /// A hole, damage, or the disk; then neither the entry that failed nor those after it were applied.
+    /// Returns an error on a gap in the entries, damage or an I/O failure. The failed entry and all later ones are then
+    /// not applied.
     pub fn apply(
         &self,
         group: GroupId,
@@ -225,10 +229,10 @@ impl Store {
         let is_split = |entry: &LogEntry| matches!(&entry.body, EntryBody::Normal(payload) if begins_split(payload));
         let mut outcomes = Vec::new();
         let is_end = |entry: &LogEntry| matches!(&entry.body, EntryBody::Normal(payload) if ends_split(payload));
-        // A child begins with the state right after its split.
+        // A child starts from the state immediately after its split entry.
         for entries in entries.split_inclusive(is_split) {
             if entries.iter().any(is_end) {
-                // The last chance: a restart forgets the cuts that were prepared.
+                // This is the last chance to clone the child, whose prepared clone may have been lost in a restart.
                 self.prepare_cut(group);
             }
             outcomes.append(&mut self.apply_together(group, entries, results_from)?);
@@ -247,7 +251,7 @@ impl Store {
         results_from: u64,
     ) -> Result<Vec<(u64, Bytes)>, StoreError> {
         loop {
-            // A snapshot may be installed between finding the replica and applying to it: then find it again.
+            // Retry if a snapshot is installed between looking up the replica and applying to it.
             let replica = self.replica(group)?;
             let phase = || {
                 replica.with_state(|state| {
@@ -280,23 +284,23 @@ impl Store {
         }
     }
 
-    /// Has `listener` called after each batch and after each installed snapshot.
+    /// Registers a listener that is called after each batch and each installed snapshot.
     pub fn on_applied(&self, listener: Listener) {
         self.0.listeners.write().push(listener);
     }
 
-    /// Applied bytes that are not in tree files.
+    /// Returns the size of the data that is applied but not yet flushed.
     pub fn unflushed_bytes(&self) -> u64 {
         self.0.replicas.read().values().map(|replica| replica.unflushed()).sum()
     }
 
-    /// Flushes all trees whose files lack something. One that there is no room for does not keep the others from it.
+    /// Flushes all trees with unflushed state. If there is no space for one tree, the others are still flushed.
     ///
     /// # Errors
-    /// The disk.
+    /// Returns an error if disk I/O fails.
     pub fn flush_all(&self) -> Result<(), StoreError> {
         let mut flushed = Ok(());
-        // Not by their groups: a replica may be dropped while the others are flushed.
+        // Iterate over handles rather than group ids, because a replica may be dropped concurrently.
         for replica in self.all_replicas() {
             if replica.unflushed() == 0 && replica.applied() == replica.persisted() {
                 continue;
@@ -309,10 +313,11 @@ impl Store {
         flushed
     }
 
-    /// Persists what is applied, unless the replica is in quarantine. Returns how far it is persisted. Blocks for the disk.
+    /// Persists the applied state unless the replica is in quarantine, and returns the persisted position. Blocks on
+    /// disk I/O.
     ///
     /// # Errors
-    /// The disk.
+    /// Returns an error if disk I/O fails.
     pub fn flush(&self, group: GroupId) -> Result<SnapshotMeta, StoreError> {
         self.flush_replica(&*self.replica(group)?)
     }
@@ -325,11 +330,11 @@ impl Store {
         }
     }
 
-    /// Closes idle snapshots, removes old versions and merges files. Returns whether files were merged: then there may be more to merge.
-    /// Blocks for the disk.
+    /// Closes idle snapshots, garbage-collects old versions and compacts files. Returns `true` if it made progress, in
+    /// which case more work may remain. Blocks on disk I/O.
     ///
     /// # Errors
-    /// The disk.
+    /// Returns an error if disk I/O fails.
     pub fn maintain(&self) -> Result<bool, StoreError> {
         self.drop_idle(snapshot::IDLE_MAX);
         self.drop_idle_cuts();
@@ -341,7 +346,7 @@ impl Store {
         let is_written = |replica: &&Arc<Replica>| !replica.group.is_meta() && replica.has_recent_pairs();
         let share = self.0.options.cache_bytes / replicas.iter().filter(is_written).count().max(1) as u64;
         for replica in replicas {
-            // Its files stay as they were found.
+            // Leave the files of a quarantined replica untouched.
             if replica.standing.is_quarantined() {
                 continue;
             }
@@ -349,10 +354,10 @@ impl Store {
             replica.prune(self.0.options.proofs_bytes);
             let collected =
                 replica.collect().and_then(|()| replica.collect_retained()).and_then(|()| replica.reclaim(pressure));
-            // Also if there was no room for that: files that were merged give some back.
+            // Compact even if garbage collection ran out of space, because compaction can free some.
             let done = match replica.merge() {
                 Ok(false) => replica.clean_up(pressure),
-                // A cleanup needs room only for what it keeps.
+                // A cleanup needs space only for the data that it retains.
                 Err(error) if error.is_disk_full() => {
                     replica.clean_up(pressure).and_then(|is_done| if is_done { Ok(true) } else { Err(error) })
                 }
@@ -360,7 +365,7 @@ impl Store {
             };
             match self.contain(&replica, collected.and_then(|has_more| Ok(done? || has_more))) {
                 Err(StoreError::Quarantined(_)) => {}
-                // The next replica may free some room.
+                // The next replica may free some space.
                 Err(error) if error.is_disk_full() => {
                     merged = Err(error);
                 }
@@ -373,7 +378,8 @@ impl Store {
         merged
     }
 
-    /// Keeps damage for [`Store::damage`], which ends the process: whoever gets the error may only pass it on.
+    /// Records damage for [`Store::damage`], which makes the process exit. The immediate caller might only forward the
+    /// error.
     fn keep_damage<T>(&self, done: Result<T, StoreError>) -> Result<T, StoreError> {
         let (what, is_newer) = match &done {
             Err(StoreError::Damaged(what)) => (what, false),
@@ -385,12 +391,12 @@ impl Store {
         done
     }
 
-    /// The first damage that a read or a flush has found. Neither a restart nor a second try repairs it.
+    /// Returns the first damage that a read or flush has found. Neither a restart nor a retry repairs it.
     pub fn damage(&self) -> Option<StoreError> {
         self.0.damage.get().map(Unreadable::error)
     }
 
-    /// Reads. Never waits: if the index is not applied yet, the result is [`ReadError::NotApplied`].
+    /// Executes a read. Returns [`ReadError::NotApplied`] instead of waiting if the index is not applied yet.
     ///
     /// # Errors
     /// See [`ReadError`].
@@ -398,7 +404,7 @@ impl Store {
         let Ok(replica) = self.replica(request.group) else {
             return Err(ReadError::NoReplica(request.group));
         };
-        // Otherwise each read would search for the damaged file.
+        // Fail fast, or every read would search for the damaged file.
         if let Some(damage) = self.damage() {
             return Err(ReadError::Storage(damage.to_string()));
         }
@@ -406,17 +412,17 @@ impl Store {
             .unwrap_or_else(|error| Err(ReadError::Storage(error.to_string())))
     }
 
-    /// The revision of the last command that a group has applied.
+    /// Returns the revision of the last command that a group has applied.
     pub fn newest_revision(&self, group: GroupId) -> Option<Revision> {
         Some(self.replica(group).ok()?.newest_revision())
     }
 
-    /// The applied index, and the digest that all replicas have there (DET-1).
+    /// Returns the applied index and the digest, which is equal on all replicas at that index (DET-1).
     pub fn digest(&self, group: GroupId) -> Option<(u64, String)> {
         Some(self.replica(group).ok()?.digest())
     }
 
-    /// Bytes of all trees on disk.
+    /// Returns the total size of all trees on disk.
     pub fn data_bytes(&self) -> u64 {
         self.0.replicas.read().values().map(|replica| replica.disk_bytes()).sum()
     }

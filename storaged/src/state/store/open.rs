@@ -1,4 +1,4 @@
-//! Opens the trees that the manifest names, and removes the others.
+//! Opens the trees listed in the manifest, and removes the others.
 
 use super::snapshot::rebuild;
 use super::{Store, quarantine, tree_dir};
@@ -16,7 +16,7 @@ fn stand_in_dir(options: &StoreOptions, group: GroupId) -> PathBuf {
     options.dir.join(format!("stand-in-{group}"))
 }
 
-/// A replica in quarantine with an empty tree, in the place of one that is of no use for this reason.
+/// Creates a quarantined replica with an empty placeholder tree. `reason` explains why the real tree is unusable.
 fn stand_in(
     mut listed: ListedReplica,
     why: &str,
@@ -29,7 +29,8 @@ fn stand_in(
     Replica::new(&listed, tree, options)
 }
 
-/// Opens a replica. If its tree is damaged and others can heal it, it is in quarantine, with an empty tree in its place.
+/// Opens a replica. If its tree is damaged and peers can rebuild it, the replica is quarantined with an empty
+/// placeholder tree.
 pub(super) fn replica(
     listed: &ListedReplica,
     cache: &Arc<Cache>,
@@ -41,7 +42,7 @@ pub(super) fn replica(
     }
     let opened = Tree::open(&tree_dir(&options.dir, listed.tree), cache.clone())
         .and_then(|tree| Replica::new(listed, tree, options))
-        // The comparison with the log asks for it.
+        // The consistency check against the log will make this read, so detect any damage now.
         .and_then(|replica| replica.is_received_snapshot().map(|_| replica));
     match opened {
         Err(StoreError::Damaged(what)) if listed.standing.has_peers => stand_in(listed.clone(), &what, cache, options),
@@ -49,7 +50,8 @@ pub(super) fn replica(
     }
 }
 
-/// Removes trees that the manifest does not name: a crash has left them. One that a rebuild had just replaced is kept as its suspect.
+/// Removes the unlisted trees that a crash has left behind. A tree that a rebuild had just replaced is preserved as a
+/// suspect.
 pub(super) fn remove_leftovers(dir: &Path, manifest: &Manifest) -> Result<(), StoreError> {
     for entry in std::fs::read_dir(dir)? {
         let entry = entry?;
@@ -73,11 +75,13 @@ pub(super) fn remove_leftovers(dir: &Path, manifest: &Manifest) -> Result<(), St
 }
 
 impl Store {
-    /// To be called at a start, with the last entry that a group's log has purged. A tree that lacks entries up to there is an older copy
-    /// (SM-10): if others can heal the replica, it goes into quarantine as one that cannot be opened.
+    /// Checks a group's tree at startup against the last entry that its log has purged.
+    ///
+    /// A tree that is missing purged entries is an outdated copy (SM-10). If peers can rebuild the replica, it is
+    /// quarantined like one that cannot be opened.
     ///
     /// # Errors
-    /// The disk.
+    /// Returns an error if disk I/O fails.
     pub fn resume(&self, group: GroupId, purged: Option<LogPosition>) -> Result<(), StoreError> {
         self.resume_unreadable(group, purged);
         let (Ok(replica), Some(purged)) = (self.replica(group), purged) else {
@@ -93,7 +97,7 @@ impl Store {
                 standing: replica.standing.get(),
             };
             let dir = replica.tree().dir().display();
-            let why = format!("{dir}: is an older copy: it lacks entries up to {purged}, which the log has let go");
+            let why = format!("{dir}: the tree is an older copy that is missing entries up to {purged}, which the log has already purged");
             let empty = stand_in(listed, &why, &self.0.cache, &self.0.options)?;
             empty.assume_applied(purged);
             self.0.replicas.write().insert(group, Arc::new(empty));
@@ -101,8 +105,8 @@ impl Store {
         Ok(())
     }
 
-    /// Has a replica whose tree could not be opened pass for one that has applied all that its log has purged, or is to purge. So its group can start, vote and
-    /// store the log until it is rebuilt. Does nothing to others.
+    /// Makes a replica with a placeholder tree report as applied all entries that its log has purged or will purge. Its
+    /// group can then start, vote and store the log until the replica is rebuilt. Has no effect on other replicas.
     pub fn resume_unreadable(&self, group: GroupId, purged: Option<LogPosition>) {
         if let (Ok(replica), Some(purged)) = (self.replica(group), purged)
             && replica.tree().dir() != tree_dir(self.dir(), replica.tree_number)

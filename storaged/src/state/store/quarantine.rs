@@ -1,7 +1,8 @@
-//! A replica's standing: quarantine, and what else the node knows of how far its state is to be trusted.
+//! Manages a replica's integrity status: its quarantine, and other evidence of whether its state can be trusted.
 //!
-//! TL-4: a replica in quarantine applies nothing, serves no read and sends no snapshot, until a copy replaces its tree or an operator releases
-//! it. The standing holds in memory at once, and is saved in the manifest soon after.
+//! TL-4: a replica in quarantine applies no entries, serves no reads and sends no snapshots until its tree is rebuilt
+//! or an operator releases it. A status change takes effect in memory immediately, and is saved to the manifest soon
+//! after.
 
 use super::Store;
 use crate::state::error::StoreError;
@@ -13,25 +14,27 @@ use mareedb_ipc::wire::tamperlock::{ChainAnswer, ChainError, ChainQuery, ChainSt
 use mareedb_ipc::world::wall_ms;
 use std::sync::atomic::Ordering;
 
-/// The most bytes of the text that says what is damaged: it goes to all nodes each second.
+/// Maximum length of a damage description, which is sent to all nodes every second.
 const DAMAGE_BYTES_MAX: usize = 512;
 
-/// Begins a quarantine. One that has begun keeps its cause.
+/// Quarantines a replica. If it is already in quarantine, the original cause is kept.
 pub(super) fn quarantine(group: GroupId, standing: &mut Standing, cause: QuarantineCause) {
     standing.quarantine.get_or_insert_with(|| {
-        tracing::error!(%group, "this node's copy goes into quarantine: {cause}");
+        tracing::error!(%group, "this node's replica goes into quarantine: {cause}");
         Quarantine { cause, since_unix_ms: wall_ms(), order: None }
     });
 }
 
-/// The cause for this damage.
+/// Converts a damage description into a quarantine cause, truncating it if necessary.
 pub(super) fn damaged(what: &str) -> QuarantineCause {
     QuarantineCause::Damaged(what[..what.floor_char_boundary(DAMAGE_BYTES_MAX)].to_owned())
 }
 
 impl Store {
-    /// Takes what a call of a replica has found. Damage puts the replica into quarantine if others can heal it, and is an error as before if
-    /// not. Whatever fails in quarantine ends no process.
+    /// Quarantines the replica if `result` reports damage and peers can rebuild it. Without peers the error is returned
+    /// unchanged.
+    ///
+    /// Any error of a quarantined replica becomes [`StoreError::Quarantined`], which does not make the process exit.
     pub(super) fn contain<T>(&self, replica: &Replica, done: Result<T, StoreError>) -> Result<T, StoreError> {
         if let Err(StoreError::Damaged(what)) = &done
             && replica.standing.has_peers()
@@ -56,21 +59,23 @@ impl Store {
         self.0.has_chain_news.store(true, Ordering::Release);
     }
 
-    /// The groups whose [`Store::chain_status`] has changed since the last call, in more than heads.
+    /// Returns the groups whose [`Store::chain_status`] has changed since the last call, ignoring changes of the head
+    /// alone.
     pub fn take_chain_news(&self) -> Option<Vec<GroupId>> {
         let news = &self.0.has_chain_news;
         (news.load(Ordering::Relaxed) && news.swap(false, Ordering::AcqRel))
             .then(|| std::mem::take(&mut *self.0.chain_news.lock()).into_iter().collect())
     }
 
-    /// Reports a replica's chain and standing. `has_peers`: whether its group has other replicas, if that is known. Never waits for the disk.
+    /// Returns a replica's chain and integrity status. If given, `has_peers` records whether its group has other
+    /// replicas. Never blocks on disk I/O.
     ///
     /// # Errors
-    /// No such replica.
+    /// Returns an error if the replica does not exist.
     pub fn chain_status(&self, group: GroupId, has_peers: Option<bool>) -> Result<ChainStatus, StoreError> {
         let replica = self.replica(group)?;
         let (chain, is_sealing) = replica.chain_state();
-        // Without a chain the manifest stays as older releases read it.
+        // Without a chain, the manifest must stay readable by older releases.
         if chain.is_some() {
             replica.standing.change(|standing| {
                 standing.has_peers = has_peers.unwrap_or(standing.has_peers);
@@ -80,7 +85,7 @@ impl Store {
         Ok(ChainStatus { tree: replica.tree_number, chain, is_sealing, standing: replica.standing.get() })
     }
 
-    /// Answers a question to a replica's chain.
+    /// Executes a query on a replica's chain.
     ///
     /// # Errors
     /// See [`ChainError`].
@@ -98,25 +103,26 @@ impl Store {
         })
     }
 
-    /// Changes the standing of a group's replica, if that still has this tree, and saves it. Blocks for the disk.
+    /// Changes and saves a replica's integrity status, provided that it still uses `tree`. Blocks on disk I/O.
     ///
     /// # Errors
-    /// The change is not possible. Or the disk: then it holds in memory, and is saved later.
+    /// Returns an error if the change is rejected or disk I/O fails. After an I/O error, the change remains in effect
+    /// in memory and is saved later.
     pub fn change_standing(&self, group: GroupId, tree: u64, change: StandingChange) -> Result<(), StoreError> {
         let replica = self.replica(group)?;
         let refused = |why: &str| Err(StoreError::Refused(why.into()));
         if replica.tree_number != tree {
-            return refused("its copy has just been replaced");
+            return refused("the replica has just been replaced; check its status before retrying");
         }
         let has_chain = replica.chain_state().0.is_some();
         if change == StandingChange::Order(Order::Release) {
             if !has_chain {
-                return refused("its files cannot be opened: it has to be rebuilt");
+                return refused("the replica's files cannot be opened, so it must be rebuilt");
             }
-            // What is not damaged can be read then.
+            // Accept the files as they are, so that the undamaged data can be read.
             replica.tree().accept_files();
         } else if !has_chain && !replica.standing.is_quarantined() {
-            return refused("it has no chain");
+            return refused("the replica has no chain");
         }
         replica.standing.change(|standing| match change {
             StandingChange::Quarantine(cause) => quarantine(group, standing, cause),
@@ -129,7 +135,7 @@ impl Store {
             }
             StandingChange::Order(Order::Release) => {
                 if standing.quarantine.take().is_some() {
-                    tracing::warn!(%group, "an operator has released this node's copy from quarantine");
+                    tracing::warn!(%group, "an operator released this node's replica from quarantine");
                 }
             }
         });
@@ -137,7 +143,7 @@ impl Store {
         self.save_standings()
     }
 
-    /// Writes the manifest if a standing has changed. Blocks for the disk.
+    /// Writes the manifest if any integrity status has changed. Blocks on disk I/O.
     pub(super) fn save_standings(&self) -> Result<(), StoreError> {
         let mut manifest = self.0.manifest.lock();
         let mut next = manifest.clone();

@@ -1,5 +1,5 @@
-//! Counts a replica's tree anew, for the simulation. The digest that replicas compare is updated with each change, so that it does not show
-//! a key which a merge, a restart or a snapshot lost.
+//! Recomputes a replica's digest from its tree, for the simulation. The regular digest is updated incrementally, so it
+//! does not reveal a key lost by a compaction, restart or snapshot.
 
 use super::Store;
 use crate::state::error::StoreError;
@@ -9,10 +9,11 @@ use mareedb_ipc::wire::lasting::command::Rules;
 use std::ops::Bound;
 
 impl Store {
-    /// Compares the tree's digest and bytes with those of the state record (DET-1, SM-5), and what is kept in memory with the tree (SM-11, SM-12).
+    /// Verifies the tree's digest and data size against the state record (DET-1, SM-5), and the in-memory caches
+    /// against the tree (SM-11, SM-12).
     ///
     /// # Errors
-    /// They differ, or the tree cannot be read.
+    /// Returns an error on a mismatch, or if the tree cannot be read.
     pub fn recount(&self, group: GroupId) -> Result<(), StoreError> {
         let replica = self.replica(group)?;
         replica.check_memory()?;
@@ -22,7 +23,7 @@ impl Store {
         for pair in pin.range(Bound::Unbounded, Bound::Unbounded) {
             let (key, value) = records::common(pair?);
             if !records::is_record(&key, &value) {
-                return Err(StoreError::Damaged("a pair is no record".into()));
+                return Err(StoreError::Damaged("a key-value pair is not a valid record".into()));
             }
             if digest::is_in_digest(&key) {
                 digest = digest.wrapping_add(digest::pair_hash(&key, &value));
@@ -36,7 +37,7 @@ impl Store {
             return Ok(());
         }
         Err(StoreError::Damaged(format!(
-            "it holds {data_bytes} bytes of digest {digest:032x}, and {} of {:032x} are counted",
+            "the tree has {data_bytes} bytes with digest {digest:032x}, but its record has {} bytes with digest {:032x}",
             state.data_bytes, state.digest
         )))
     }

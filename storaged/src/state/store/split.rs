@@ -1,7 +1,9 @@
-//! Makes the first tree of a child from that of the group that is split ([`crate::state::apply::split`]), by hard links: it takes as long for a terabyte as for a key.
+//! Clones a child's initial tree from the group being split ([`crate::state::apply::split`]). It uses hard links, so
+//! the time does not depend on the amount of data.
 //!
-//! The parent's pairs stay as they are until the split has ended (PART-2). So a cut can be made at any time until then, also after a crash or from a
-//! snapshot, and is the same everywhere. It becomes the child's state like a received snapshot (SM-7, SM-9).
+//! The parent's pairs are frozen until the split finishes (PART-2). Until then a clone can be made at any time, even
+//! after a crash or from a snapshot, and is identical on all nodes. It is installed like a received snapshot (SM-7,
+//! SM-9).
 
 use super::{Store, tree_dir};
 use crate::state::apply::write;
@@ -24,12 +26,12 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-/// A cut that nobody asks for goes after so long: this node is to have no replica of the child.
+/// Time after which an unclaimed clone is discarded, on the assumption that this node will not host the child.
 const CUT_KEPT: Duration = Duration::from_secs(60);
-/// Bytes that one call of [`Store::measure`] steps over.
+/// Limit on the bytes that one call of [`Store::measure`] scans.
 const MEASURE_BYTES: u64 = 8 << 20;
 
-/// A child's tree that no manifest names yet.
+/// A child's tree that is not in the manifest yet.
 pub(super) struct Cut {
     parent: GroupId,
     number: u64,
@@ -37,12 +39,12 @@ pub(super) struct Cut {
     made: Instant,
 }
 
-/// Turns a copy of the parent's tree into the child's first state. Sessions and elections are the parent's alone.
+/// Turns a clone of the parent's tree into the child's initial state. Sessions and elections are not inherited.
 fn give_to_child(tree: &Arc<Tree>) -> Result<(), StoreError> {
     let pin = tree.pin();
     let parent = StateRecord::read(&pin, &Rules::default())?;
     let splitting =
-        parent.partition.splitting.ok_or_else(|| StoreError::Refused("its parent is not being split".into()))?;
+        parent.partition.splitting.ok_or_else(|| StoreError::Refused("the parent partition is not being split".into()))?;
     let mut first = StateRecord { digest: parent.digest, ..StateRecord::decode(&splitting.first)? };
     let mut changes = Changes::new();
     let mut spaces = vec![b"o", b"r", b"v"];
@@ -68,13 +70,14 @@ fn give_to_child(tree: &Arc<Tree>) -> Result<(), StoreError> {
     tree.flush()
 }
 
-/// The shortest key that is above `before`, and not above `key`.
+/// Returns the shortest key that is greater than `before` and at most `key`.
 fn between(before: &[u8], key: &[u8]) -> Bytes {
     let common = before.iter().zip(key).take_while(|(a, b)| a == b).count();
     Bytes::copy_from_slice(&key[..key.len().min(common + 1)])
 }
 
-/// LEASE-5: whether `key` waits for a lock, and `before` is under the same name. A border between them would disable the lock.
+/// Returns whether `key` is queued for a lock and `before` is under the same lock name. A partition boundary between
+/// them would break the lock (LEASE-5).
 fn share_lock(before: &[u8], key: &[u8], version: &VersionRef<'_>) -> bool {
     write::is_in_lock_queue(key, version.expiry.as_deref())
         && key.iter().rposition(|byte| *byte == b'/').is_some_and(|slash| before.starts_with(&key[..=slash]))
@@ -90,7 +93,8 @@ impl Store {
         Ok(Cut { parent: parent.group, number, tree, made: now() })
     }
 
-    /// Cuts the child of a split that has just begun: on a replica that is behind, the split may end before consensusd asks.
+    /// Clones the child as soon as a split starts. On a lagging replica, the split may finish before consensusd
+    /// requests the clone.
     pub(super) fn prepare_cut(&self, group: GroupId) {
         let Ok(parent) = self.replica(group) else {
             return;
@@ -106,15 +110,17 @@ impl Store {
         match self.make_cut(&parent) {
             Ok(cut) => drop(self.0.cuts.lock().insert(child, cut)),
             Err(error) => {
-                tracing::warn!(%group, %child, %error, "the new partition is not cut yet")
+                tracing::warn!(%group, %child, %error, "cannot clone the new partition from its parent yet")
             }
         }
     }
 
-    /// Gives an empty replica the first state of its group, durably. Repeating it changes nothing. To be called by who applies entries.
+    /// Durably initialises an empty replica from its parent. A retry has no effect. Must be called by the thread that
+    /// applies entries.
     ///
     /// # Errors
-    /// The parent here has not begun that split, or has ended it; or as [`Store::finish_install`].
+    /// Returns an error if the local parent has not started this split or has already finished it. Also fails like
+    /// [`Store::finish_install`].
     pub fn cut(&self, group: GroupId, parent: GroupId) -> Result<SnapshotMeta, StoreError> {
         let old = self.replica(group)?;
         let is_empty = |replica: &Replica| replica.applied().last_applied.is_none();
@@ -130,10 +136,10 @@ impl Store {
             Some(cut) => cut,
             None if is_child => self.make_cut(&parent)?,
             None => {
-                return Err(StoreError::Refused(format!("{} is not being split into {group} here", parent.group)));
+                return Err(StoreError::Refused(format!("{} is not being split into {group} on this node", parent.group)));
             }
         };
-        // TL-3: it is as much of a witness as its parent.
+        // TL-3: the child is trusted as a witness exactly as far as its parent is.
         let Standing { has_peers, is_unconfirmed, .. } = parent.standing.get();
         let standing = |_: &Replica| Standing { has_peers, is_unconfirmed, ..Standing::default() };
         self.activate(&old, (cut.number, &cut.tree), standing, is_empty)?;
@@ -148,7 +154,7 @@ impl Store {
         }
     }
 
-    /// The data groups that have a state.
+    /// Returns the data groups that have a state.
     pub fn partitions(&self) -> Vec<PartitionState> {
         let prepared: Vec<_> = self.0.cuts.lock().iter().map(|(child, cut)| (cut.parent, *child)).collect();
         let replicas = self
@@ -179,21 +185,24 @@ impl Store {
         self.0.has_partition_news.store(true, Ordering::Release);
     }
 
-    /// Whether [`Store::take_partition_news`] would find some.
+    /// Like [`Store::take_partitions_changed`], but does not reset the flag.
     pub fn has_partition_news(&self) -> bool {
         self.0.has_partition_news.load(Ordering::Acquire)
     }
 
-    /// Whether [`Store::partitions`] tells something new since the last call, besides bytes.
+    /// Returns whether [`Store::partitions`] has changed since the last call, ignoring sizes.
     pub fn take_partition_news(&self) -> bool {
         self.has_partition_news() && self.0.has_partition_news.swap(false, Ordering::AcqRel)
     }
 
-    /// Steps over so many bytes of keys and values from a key on, or fewer if that takes long. Returns how many they were, and the shortest key
-    /// between the last one and the next. It stops before the partition's last key, however large that is. `None`: no border is left.
+    /// Finds a split boundary by scanning `bytes` of keys and values starting at `from`, or fewer if that would take
+    /// long.
+    ///
+    /// Returns the bytes scanned and the shortest key that separates the last scanned key from the next, or `None` if
+    /// no boundary is left. The scan always stops before the partition's last key, however large it is.
     ///
     /// # Errors
-    /// No such replica, or the disk.
+    /// Returns an error if the replica does not exist or disk I/O fails.
     pub fn measure(&self, group: GroupId, from: &[u8], bytes: u64) -> Result<Option<(u64, Bytes)>, StoreError> {
         let replica = self.replica(group)?;
         replica.standing.check()?;

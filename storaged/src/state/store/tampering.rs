@@ -1,10 +1,11 @@
-//! Makes a replica's state machine differ from the others, and shows tests what a replica holds. Only with the features `faults` and
-//! `simulation`, never in a shipped executable.
+//! Test hooks that make a replica diverge and inspect its state. They require the `faults` or `simulation` feature and
+//! are never shipped.
 //!
-//! A replica that differs has one key more, which no client reads. The key goes where the state goes: a crash before the flush loses it, and a
-//! snapshot passes it on. So it tells at any time whether a state is right.
+//! A diverged replica has one extra key, which no client reads. The key follows the state: a crash before the flush
+//! loses it, and a snapshot propagates it. It therefore always indicates whether a state is correct.
 //!
-//! A real node is asked by the file `odd-outcome` in its data directory, with the word `leaf` or `pair`. It removes the file within a second.
+//! To trigger this on a real node, write `leaf` or `pair` to the file `odd-outcome` in its data directory. The node
+//! removes the file within a second.
 
 use super::Store;
 use crate::state::error::StoreError;
@@ -16,14 +17,15 @@ use mareedb_ipc::wire::tamperlock::ChainStatus;
 use std::path::PathBuf;
 
 impl Store {
-    /// Has the next entry of a group differ on this node. Does nothing without a chain, or to a replica that differs already.
+    /// Makes a group's next entry diverge on this node. Does nothing if there is no chain or the replica has already
+    /// diverged.
     pub fn make_odd(&self, group: GroupId, odd: OddOutcome) {
         if let Ok(replica) = self.replica(group) {
             *replica.next_odd.lock() = Some(odd);
         }
     }
 
-    /// Does what the file `odd-outcome` asks for.
+    /// Injects the divergence requested by the file `odd-outcome`, if it exists.
     #[cfg(feature = "faults")]
     pub(super) fn take_odd_request(&self) {
         let file = self.dir().with_file_name("odd-outcome");
@@ -37,10 +39,11 @@ impl Store {
         }
     }
 
-    /// The index of the entry from which on a state differs; `None`: it is right. Also answers in quarantine, and never begins one.
+    /// Returns the index of the entry at which the state diverged, or `None` if it is correct. This works in quarantine
+    /// and never triggers one.
     ///
     /// # Errors
-    /// No such replica, or its tree cannot be read.
+    /// Returns an error if the replica does not exist or its tree cannot be read.
     pub fn odd_since(&self, group: GroupId) -> Result<Option<u64>, StoreError> {
         let pin = self.replica(group)?.tree().pin();
         let Some(version) = pin.get(&keys::current(ODD_KEY))? else {
@@ -50,14 +53,14 @@ impl Store {
         value.map(|index| records::read(&index)).transpose()
     }
 
-    /// As [`Store::chain_status`], but it changes nothing. `None`: no such replica.
+    /// Like [`Store::chain_status`], but without side effects. Returns `None` if the replica does not exist.
     pub fn inspect(&self, group: GroupId) -> Option<ChainStatus> {
         let replica = self.replica(group).ok()?;
         let (chain, is_sealing) = replica.chain_state();
         Some(ChainStatus { tree: replica.tree_number, chain, is_sealing, standing: replica.standing.get() })
     }
 
-    /// The files of a replica's tree that are in use, in order.
+    /// Returns the live files of a replica's tree, in order.
     pub fn tree_files(&self, group: GroupId) -> Vec<PathBuf> {
         let Ok(replica) = self.replica(group) else {
             return Vec::new();
@@ -67,7 +70,7 @@ impl Store {
         files.chain([tree.dir().join("current")]).collect()
     }
 
-    /// Whether damage would put a replica into quarantine, also after a restart. Otherwise it ends the node.
+    /// Returns whether damage would quarantine the replica, even after a restart, rather than stop the node.
     pub fn survives_damage(&self, group: GroupId) -> bool {
         let manifest = self.0.manifest.lock();
         let mut listed = manifest.replicas.iter();

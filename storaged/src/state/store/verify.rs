@@ -1,5 +1,5 @@
-//! Verifies the state of a stopped node, and changes nothing of it: trees are opened through a folder of links, since opening one removes
-//! what a crash has left.
+//! Verifies the state of a stopped node without modifying it. Opening a tree removes crash leftovers, so trees are
+//! opened through a directory of symlinks.
 
 use super::{Store, tree_dir};
 use crate::state::engine::corruption;
@@ -20,10 +20,11 @@ use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
 
-/// With more deletions in a branch its writes are not compared: each may or may not have found its key.
+/// Maximum number of deletes in a branch whose writes are verified. Each delete may or may not have found its key, so
+/// all subsets are tried.
 const DELETIONS_MAX: usize = 8;
 
-/// A folder of links to the files of a state, which is removed when this is dropped.
+/// A temporary directory of symlinks to the state files. It is removed on drop.
 pub struct Links {
     dir: PathBuf,
     of: PathBuf,
@@ -37,7 +38,7 @@ impl Links {
         Ok(links)
     }
 
-    /// A text with the paths of the files themselves.
+    /// Replaces the symlink paths in `text` with the real paths.
     pub fn resolved(&self, text: &str) -> String {
         text.replace(&*self.dir.to_string_lossy(), &self.of.to_string_lossy())
     }
@@ -45,7 +46,7 @@ impl Links {
 
 impl Drop for Links {
     fn drop(&mut self) {
-        // It holds links only, in the folder for temporary files.
+        // A failure is harmless, because it leaves only symlinks in the temporary directory.
         let _ = fs::remove_dir_all(&self.dir);
     }
 }
@@ -64,14 +65,15 @@ fn link(from: &Path, to: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// Compares each table that a tree lists with its checksum. `reading` gets each file first. Returns all that is wrong.
+/// Verifies the checksum of every listed table, and returns all problems found. `on_file` is called before each file is
+/// read.
 ///
 /// # Errors
-/// The manifest cannot be read.
+/// Returns an error if the manifest cannot be read.
 pub fn verify_tables(dir: &Path, reading: &dyn Fn(&Path)) -> Result<Vec<StoreError>, StoreError> {
     let manifest = dir.join("manifest");
     if !manifest.try_exists()? {
-        return Err(corruption::damaged(&manifest, "is missing"));
+        return Err(corruption::damaged(&manifest, "file is missing"));
     }
     let mut found = Vec::new();
     for listed in Manifest::load(dir)?.replicas {
@@ -87,10 +89,10 @@ pub fn verify_tables(dir: &Path, reading: &dyn Fn(&Path)) -> Result<Vec<StoreErr
 }
 
 impl Store {
-    /// Opens a store that is only read. The links have to live as long as it does.
+    /// Opens a store for reading only. The returned directory must outlive the store.
     ///
     /// # Errors
-    /// As [`Store::open`].
+    /// Fails like [`Store::open`].
     pub fn open_linked(options: StoreOptions) -> Result<(Store, Links), StoreError> {
         let links = Links::to(&options.dir)?;
         let dir = links.dir.clone();
@@ -101,10 +103,10 @@ impl Store {
         }
     }
 
-    /// Reads a replica's files of large values. Returns all that are damaged or missing.
+    /// Verifies a replica's value files, and returns an error for each damaged or missing one.
     ///
     /// # Errors
-    /// A table is damaged, or the disk.
+    /// Fails if a table is damaged or cannot be read.
     pub fn verify_values(&self, group: GroupId) -> Result<Vec<StoreError>, StoreError> {
         let replica = self.replica(group)?;
         let (tree, pin) = (replica.tree(), replica.tree().pin());
@@ -115,10 +117,10 @@ impl Store {
         Ok(damaged.chain(missing.into_values()).collect())
     }
 
-    /// Reads all pairs of a replica, and compares them with its state record: digest, counts and the root of the chain.
+    /// Reads all pairs of a replica, and verifies the digest, counts and chain root against its state record.
     ///
     /// # Errors
-    /// They differ, a file is damaged, or the disk.
+    /// Returns an error on a mismatch, a damaged file or an I/O failure.
     pub fn verify_pairs(&self, group: GroupId) -> Result<(), StoreError> {
         let replica = self.replica(group)?;
         let tree = replica.tree();
@@ -132,10 +134,10 @@ impl Store {
         }
     }
 
-    /// Compares entries of the log with their leaves. Returns how many of them the chain has a leaf for.
+    /// Verifies log entries against their leaves. Returns the number of entries for which the chain has a leaf.
     ///
     /// # Errors
-    /// A leaf cannot be that of its entry.
+    /// Returns an error if an entry cannot have produced its leaf.
     pub fn verify_leaves(&self, group: GroupId, entries: &[LogEntry]) -> Result<u64, StoreError> {
         let replica = self.replica(group)?;
         let mut compared = 0;
@@ -146,7 +148,7 @@ impl Store {
             if !may_be_leaf_of(&leaf, entry) {
                 let (index, revision) = (entry.position.index, leaf.revision);
                 let what = format!(
-                    "leaf {number} of the chain (revision {revision}) is not what entry {index} of the log did"
+                    "leaf {number} of the chain (revision {revision}) does not match entry {index} of the log"
                 );
                 return Err(corruption::damaged(replica.tree().dir(), &what));
             }
@@ -156,7 +158,7 @@ impl Store {
     }
 }
 
-/// The leaf of an entry with its number; `None`: the chain does not have it.
+/// Returns the leaf number and leaf of an entry, or `None` if the chain does not have it.
 fn leaf_of(replica: &Replica, index: u64) -> Result<Option<(u64, Leaf)>, StoreError> {
     let Some(reader) = replica.chain_reader() else {
         return Ok(None);
@@ -172,7 +174,7 @@ fn leaf_of(replica: &Replica, index: u64) -> Result<Option<(u64, Leaf)>, StoreEr
     Ok(leaf.and_then(|leaf| Some((number, Leaf::decode(leaf)?))))
 }
 
-/// Whether applying the entry can have given this leaf, in whatever state.
+/// Returns whether applying the entry to some state could have produced this leaf.
 fn may_be_leaf_of(leaf: &Leaf, entry: &LogEntry) -> bool {
     let payload = match &entry.body {
         EntryBody::Blank | EntryBody::Block(_) => {
@@ -182,7 +184,7 @@ fn may_be_leaf_of(leaf: &Leaf, entry: &LogEntry) -> bool {
         EntryBody::Normal(payload) => payload,
     };
     match unstamp(payload) {
-        // It takes the revision that it names, whatever the leader's clock shows.
+        // `Advance` uses the revision in the command, regardless of the leader's clock.
         Ok((_, Command::Advance { .. })) => (leaf.kind, leaf.writes) == (Kind::Other, EMPTY),
         Ok((stamp, _)) if leaf.revision < stamp.revision.0 => false,
         Ok((
@@ -193,7 +195,7 @@ fn may_be_leaf_of(leaf: &Leaf, entry: &LogEntry) -> bool {
             | Command::WriteAfter { txn, .. },
         )) => {
             let mut branches = [&txn.success, &txn.failure].into_iter();
-            // A write that is repeated or refused writes nothing.
+            // A duplicate or rejected request writes nothing.
             leaf.kind == Kind::Write && (leaf.writes == EMPTY || branches.any(|ops| may_write(ops, leaf)))
         }
         Ok(_) => (leaf.kind, leaf.writes) == (Kind::Other, EMPTY),

@@ -1,31 +1,32 @@
-//! The operations with which [`crate::state::replica::compaction::cleanup`] removes dead data from a tree. All of them block for the disk.
+//! The operations that [`crate::state::replica::compaction::cleanup`] uses to remove dead data from a tree. All of them
+//! block on disk I/O.
 
 use super::{Tree, change_bytes};
 use crate::state::engine::Engine;
 use crate::state::error::StoreError;
 
-/// An evacuation copies so many bytes in one batch, during which other writes wait.
+/// Bytes that an evacuation copies per batch. Each batch blocks other writes.
 const BATCH_BYTES: u64 = 64 << 10;
-/// An evacuation flushes after it has copied so many bytes.
+/// Bytes that an evacuation copies between flushes.
 const FLUSH_BYTES: u64 = 16 << 20;
 
 impl Tree {
-    /// Merges all tables. Returns whether the disk had space for that.
+    /// Compacts all tables. Returns `false` if there is not enough disk space.
     pub(crate) fn merge_all(&self) -> Result<bool, StoreError> {
         self.finish_merge(self.engine().lsm().merge_all(self.watermark()))
     }
 
-    /// Merges the newest tables. Returns whether there were any, and the disk had space for that.
+    /// Compacts the newest tables. Returns `false` if there are none, or if there is not enough disk space.
     pub(crate) fn merge_newest(&self) -> Result<bool, StoreError> {
         self.finish_merge(self.engine().lsm().merge_newest(self.watermark()))
     }
 
-    /// Whether the disk has space to flush so many bytes.
+    /// Returns whether the disk has space to flush `bytes`.
     pub(crate) fn can_flush(&self, bytes: u64) -> bool {
         self.engine().lsm().check_flush(bytes).is_ok()
     }
 
-    /// The ids of all tables, from the newest level to the oldest.
+    /// Returns the ids of all tables, from the newest level to the oldest.
     pub(crate) fn table_ids(&self) -> Vec<u64> {
         self.engine().lsm().table_ids()
     }

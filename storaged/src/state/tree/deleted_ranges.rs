@@ -1,68 +1,70 @@
-//! Ranges in which all keys were deleted, so that a read does not step over them again.
+//! Tracks gaps, which are ranges whose keys have all been deleted, so that scans can skip them.
 //!
-//! The engine keeps a mark for each deleted key until files are merged, and a read of a range steps over all of them. The first job of a queue lies behind
-//! those of all that were done, and everybody asks for it; or behind one that takes long.
+//! The engine keeps a tombstone for each deleted key until compaction, and a range scan must iterate over all of them.
+//! Queues suffer most: every consumer reads the first job, which follows the tombstones of all finished jobs. Those
+//! tombstones may in turn follow a long-running job.
 //!
-//! Invariant SM-12: a gap holds no key that a pin of its number or a later one sees. So a write splits gaps before it can be seen, and a scan
-//! that finds a gap learns what was written meanwhile.
+//! Invariant SM-12: a gap contains no key that is visible at its sequence number or later. A write therefore splits
+//! gaps before it becomes visible, and a scan that finds a gap accounts for concurrent writes.
 
 use mareedb_ipc::world::{Failpoint, failpoint};
 use std::collections::BTreeMap;
 use std::ops::Bound;
 use std::time::Duration;
 
-/// A step from one key to the next that took so long has passed many marks. The simulation, whose time stands still meanwhile, keeps each gap.
+/// Time between two keys of a scan that indicates many tombstones. Simulated time does not advance during a scan, so
+/// the simulation records every gap.
 pub(super) const SLOW: Duration =
     if cfg!(any(test, feature = "simulation")) { Duration::ZERO } else { Duration::from_micros(200) };
-/// Gaps that are kept; the one that was found longest ago is forgotten.
+/// Maximum number of gaps. The least recently found one is evicted.
 const GAPS_MAX: usize = 64;
-/// Bytes of keys that are noted for open scans. After more the scans find no gaps.
+/// Maximum size of the written keys tracked for open scans. Beyond it, those scans record no gaps.
 const WRITTEN_BYTES_MAX: usize = 1 << 20;
 
 /// The gaps of a tree.
 #[derive(Debug, Default)]
 pub(super) struct Gaps {
-    /// By their begin. They do not overlap.
+    /// Non-overlapping gaps by start key.
     gaps: BTreeMap<Vec<u8>, Gap>,
-    /// The keys that were written since the first of the open scans began.
+    /// The keys written since the oldest open scan started.
     written: Vec<Vec<u8>>,
     written_bytes: usize,
-    /// How often `written` was cleared.
+    /// The number of times that `written` has been cleared.
     cleared: u64,
     open_scans: usize,
-    /// The number of the last batch that has begun.
+    /// The sequence number of the last batch that has started.
     last_batch: u64,
-    /// Number of gaps that were found.
+    /// The total number of gaps found.
     found: u64,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Gap {
-    /// The first key behind it.
+    /// The exclusive end of the gap.
     to: Vec<u8>,
-    /// The pin that found it.
+    /// The sequence number of the pin that found the gap.
     number: u64,
-    /// The last found one has the highest.
+    /// The order of discovery. The newest gap has the highest value.
     found: u64,
-    /// How long it took to step over it.
+    /// The time that it took to scan the gap.
     cost: Duration,
 }
 
 /// An open scan, from [`Gaps::begin`] to [`Gaps::end`].
 #[derive(Debug)]
 pub(super) struct Scan {
-    /// What was written when it began.
+    /// The length of `Gaps::written` when the scan started.
     since: usize,
     cleared: u64,
 }
 
-/// The first key behind this one.
+/// Returns the smallest key greater than `key`.
 fn after(key: &[u8]) -> Vec<u8> {
     [key, &[0]].concat()
 }
 
 impl Gaps {
-    /// A batch begins that writes these keys. They are not visible yet.
+    /// Registers the keys that a batch writes. Must be called before they become visible.
     pub(super) fn on_batch<'a>(&mut self, number: u64, keys: impl Iterator<Item = &'a Vec<u8>>) {
         self.last_batch = number;
         if (self.gaps.is_empty() && self.open_scans == 0) || failpoint(Failpoint::GapsKept) {
@@ -94,7 +96,8 @@ impl Gaps {
         if *key >= gap.to[..] {
             return;
         }
-        // Nobody knows on which side the marks are. Where a gap is filled again, its parts soon are not worth to be skipped.
+        // The tombstones could be on either side, so each gets half the cost. As a gap refills, its parts soon become
+        // too cheap to track.
         gap.cost /= 2;
         let rest = gap.clone();
         if from[..] == *key || gap.cost < SLOW {
@@ -121,14 +124,14 @@ impl Gaps {
         }
     }
 
-    /// Where a scan from `from` on can begin, by a pin of this number.
+    /// Returns the end of the gap that contains `from`, if a scan at `seqno` may skip it.
     pub(super) fn skip(&self, from: &[u8], number: u64) -> Option<Vec<u8>> {
         let up_to = (Bound::Unbounded, Bound::Included(from));
         let (_, gap) = self.gaps.range::<[u8], _>(up_to).next_back()?;
         (gap.number <= number && *from < gap.to[..]).then(|| gap.to.clone())
     }
 
-    /// The next gap behind `from`, for a pin of this number: its begin, and the first key behind it.
+    /// Returns the start and exclusive end of the next gap after `from` that is valid at `seqno`.
     pub(super) fn next(&self, from: &[u8], number: u64) -> Option<(Vec<u8>, Vec<u8>)> {
         let behind = (Bound::Excluded(from), Bound::Unbounded);
         let mut gaps = self.gaps.range::<[u8], _>(behind);
@@ -136,7 +139,8 @@ impl Gaps {
         Some((begin.clone(), gap.to.clone()))
     }
 
-    /// A scan begins. `None`: a batch has begun since the pin, so that it may find no gap.
+    /// Registers a scan. Returns `None` if a batch has started since the pin, in which case the scan must not record
+    /// gaps.
     pub(super) fn begin(&mut self, number: u64) -> Option<Scan> {
         if self.last_batch >= number {
             return None;
@@ -145,7 +149,7 @@ impl Gaps {
         Some(Scan { since: self.written.len(), cleared: self.cleared })
     }
 
-    /// A scan by a pin of this number has found no key in `[from, to)`, in the time `cost`.
+    /// Records that a scan at `seqno` spent `cost` on `[from, to)` and found no key.
     pub(super) fn add(&mut self, scan: &Scan, number: u64, (from, to): (&[u8], &[u8]), cost: Duration) {
         if scan.cleared != self.cleared {
             return;
@@ -158,7 +162,7 @@ impl Gaps {
         }
         self.found += 1;
         let (mut from, mut gap) = (from.to_vec(), Gap { to: to.to_vec(), number, found: self.found, cost });
-        // Those that it touches become a part of it.
+        // Coalesce overlapping and adjacent gaps.
         while let Some((begin, other)) = {
             let up_to_end = (Bound::Unbounded, Bound::Included(&gap.to[..]));
             let last = self.gaps.range::<[u8], _>(up_to_end).next_back();
@@ -174,7 +178,7 @@ impl Gaps {
         self.insert(from, gap);
     }
 
-    /// A scan has ended.
+    /// Unregisters a scan.
     pub(super) fn end(&mut self) {
         self.open_scans -= 1;
         if self.open_scans == 0 && !self.written.is_empty() {
@@ -182,7 +186,7 @@ impl Gaps {
         }
     }
 
-    /// All gaps: their begins, and the first keys behind them.
+    /// Returns the start and exclusive end of every gap.
     #[cfg(feature = "simulation")]
     pub(super) fn all(&self) -> Vec<(Vec<u8>, Vec<u8>)> {
         let gaps = self.gaps.iter();
@@ -211,17 +215,17 @@ mod tests {
         find(&mut gaps, 5, b"a", b"m");
         assert_eq!(gaps.skip(b"a", 5), Some(b"m".to_vec()));
         assert_eq!(gaps.skip(b"c", 9), Some(b"m".to_vec()));
-        assert_eq!(gaps.skip(b"a", 4), None, "an older pin may see more");
+        assert_eq!(gaps.skip(b"a", 4), None, "an older pin may still see the deleted keys");
         assert_eq!(gaps.skip(b"m", 9), None);
         assert_eq!(gaps.next(b"A", 5), Some((b"a".to_vec(), b"m".to_vec())));
         assert_eq!(gaps.next(b"A", 4), None);
         assert_eq!(gaps.next(b"a", 5), None);
-        // The next ones begin where that ended, and end where it began.
+        // Adjacent gaps on either side are coalesced.
         find(&mut gaps, 7, b"m", b"p");
         find(&mut gaps, 6, b"Z", b"a");
         assert_eq!(gaps.skip(b"Z", 7), Some(b"p".to_vec()));
         assert_eq!(gaps.gaps.len(), 1);
-        // A key lies between.
+        // A key separates this gap from the previous one.
         find(&mut gaps, 7, b"p\0", b"t");
         assert_eq!(gaps.skip(b"Z", 7), Some(b"p".to_vec()));
         find(&mut gaps, 7, b"F", b"z");
@@ -244,7 +248,7 @@ mod tests {
         assert_eq!(gaps.skip(b"i", 6), Some(b"z".to_vec()));
         assert_eq!(gaps.skip(b"z", 6), None);
         gaps.end();
-        assert!(gaps.begin(5).is_none(), "a batch may have come since the pin");
+        assert!(gaps.begin(5).is_none(), "a batch may have started since the pin");
         write(&mut gaps, 6, &[b"a"]);
         assert_eq!(gaps.skip(b"a", 7), None);
         assert_eq!(gaps.skip(b"a\0", 7), Some(b"f".to_vec()));
@@ -260,7 +264,7 @@ mod tests {
         }
         assert!(gaps.written.is_empty());
         gaps.add(&scan, 1, (b"a", b"c"), SLOW);
-        assert!(gaps.gaps.is_empty(), "nobody knows what was written");
+        assert!(gaps.gaps.is_empty(), "the concurrent writes are no longer known");
         gaps.end();
         for key in 0..=u8::MAX {
             find(&mut gaps, 9, &[key, 1], &[key, 2]);

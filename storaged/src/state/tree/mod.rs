@@ -1,8 +1,8 @@
-//! One replica's tree: atomic batches, and reads of a pinned version.
+//! A replica's tree, with atomic batches and reads of pinned versions.
 //!
-//! The raft log is the tree's write-ahead log: a batch is durable only after [`Tree::flush`]. The engine's own visible number can show half
-//! a batch when a flush comes in between; so readers use the one here, which is published after a whole batch, and a memtable is sealed
-//! only between batches (SM-1).
+//! The Raft log serves as the write-ahead log: a batch is durable in the tree only after [`Tree::flush`]. The engine's
+//! own visible sequence number can expose half a batch if a flush intervenes. Readers therefore use a separate one that
+//! is published after each whole batch, and memtables are sealed only between batches (SM-1).
 
 mod cleanup;
 mod deleted_ranges;
@@ -30,23 +30,23 @@ pub(super) type Change = (Vec<u8>, Option<Bytes>);
 /// Changes of one batch.
 pub(super) type Changes = BTreeMap<Vec<u8>, Option<Bytes>>;
 
-/// About how many bytes a change takes in memory.
+/// Returns the approximate memory use of a change.
 pub(super) fn change_bytes(key: &[u8], value: Option<&[u8]>) -> u64 {
     (key.len() + value.map_or(0, <[u8]>::len) + 64) as u64
 }
 
-/// Numbers that are read at, each with how many readers there are.
+/// The number of readers at each sequence number.
 type Readers = BTreeMap<u64, usize>;
 
 #[derive(Default)]
 struct Pins {
-    /// The engine keeps each list of files since the first of them, with its memtables.
+    /// Short-lived reads. The engine retains every file list since the oldest one, including its memtables.
     reads: Readers,
-    /// Open for long. Each keeps the one list that it needs, but not the files of values.
+    /// Long-lived snapshots. Each retains only its own file list, which does not cover value files.
     snapshots: Readers,
 }
 
-/// Counts a reader less.
+/// Removes one reader at `seqno`.
 fn unpin(readers: &mut Readers, number: u64) {
     if let Some(count) = readers.get_mut(&number) {
         *count -= 1;
@@ -60,11 +60,11 @@ fn unpin(readers: &mut Readers, number: u64) {
 pub(super) struct Tree {
     values: WithValues,
     dir: PathBuf,
-    /// Locked during a flush: no memtable is sealed meanwhile.
+    /// Locked during a flush, so that no memtable is sealed concurrently.
     flushing: Mutex<()>,
     /// Locked while a batch is written, and while a memtable is sealed.
     batch: Mutex<()>,
-    /// Readers see batches numbered below this.
+    /// Readers see the batches below this sequence number.
     visible: AtomicU64,
     pins: Mutex<Pins>,
     /// Ranges of current versions that were deleted.
@@ -77,34 +77,35 @@ impl Tree {
     /// Creates an empty tree.
     pub(super) fn create(dir: &Path, cache: Arc<Cache>) -> Result<Arc<Tree>, StoreError> {
         if dir.exists() {
-            // A crash left it before the manifest named it.
+            // A crash left this directory behind before it was added to the manifest.
             std::fs::remove_dir_all(dir)?;
         }
         let made = Lsm::open(dir, cache).and_then(|lsm| {
-            // The engine syncs the directory, not its name in the parent. That must be durable before a manifest names it (SM-2).
+            // The engine syncs the directory but not its entry in the parent, which must be durable before the manifest
+            // lists it (SM-2).
             if let Some(parent) = dir.parent() {
                 sync_dir(parent)?;
             }
             Self::over(Box::new(lsm), dir)
         });
         if made.is_err() {
-            // No manifest names it: if this fails, the next start removes it.
+            // The tree is not in the manifest, so if this fails, the next start removes it.
             let _ = std::fs::remove_dir_all(dir);
         }
         made
     }
 
-    /// Opens a tree that the manifest names.
+    /// Opens a tree that is listed in the manifest.
     ///
     /// # Errors
-    /// It is not there, or damaged: lsm-tree itself would answer with an empty one (SM-2).
+    /// Returns an error if the tree is missing or damaged. lsm-tree alone would silently open an empty one (SM-2).
     pub(super) fn open(dir: &Path, cache: Arc<Cache>) -> Result<Arc<Tree>, StoreError> {
         if !dir.join("current").is_file() {
             return Err(StoreError::Damaged(format!("{} has no 'current' file", dir.display())));
         }
         corruption::check_list(dir)?;
-        // A predecessor may have been killed between a change and its sync. What is read here is reported as persisted, and files that the
-        // list does not name are removed: so a crash of the machine must not undo the change.
+        // The previous process may have been killed between a change and its sync. The state read here is reported as
+        // persisted, and unlisted files are removed, so a machine crash must not be able to undo that change.
         for synced in [&dir.join("tables"), dir] {
             if synced.is_dir() {
                 sync_dir(synced)?;
@@ -113,10 +114,10 @@ impl Tree {
         Self::over(Box::new(Lsm::open(dir, cache)?), dir)
     }
 
-    /// A tree in another directory with what this one has on disk. They share their files, none of which ever changes.
+    /// Clones this tree's on-disk state into `dir`. The two trees share their files, which are immutable.
     pub(super) fn link_into(&self, dir: &Path, cache: Arc<Cache>) -> Result<Arc<Tree>, StoreError> {
         let link = || {
-            // Meanwhile no file of values goes that the tables refer to.
+            // The lock prevents the removal of value files that the tables refer to.
             let _no_flush = self.flushing.lock();
             std::fs::create_dir_all(dir.join("tables"))?;
             self.engine().link_into(dir)?;
@@ -124,15 +125,15 @@ impl Tree {
             Ok(sync_dir(dir.parent().unwrap_or(dir))?)
         };
         link().and_then(|()| Tree::open(dir, cache)).inspect_err(|_| {
-            // No manifest names it: if this fails, the next start removes it.
+            // The tree is not in the manifest, so if this fails, the next start removes it.
             let _ = std::fs::remove_dir_all(dir);
         })
     }
 
-    /// A tree over an engine whose files are in `dir`.
+    /// Creates a tree on top of an engine whose files are in `dir`.
     ///
     /// # Errors
-    /// The disk.
+    /// Returns an error if disk I/O fails.
     pub(super) fn over(engine: Box<dyn Engine>, dir: &Path) -> Result<Arc<Tree>, StoreError> {
         let visible = AtomicU64::new(engine.next_number());
         let tree = Tree {
@@ -154,7 +155,7 @@ impl Tree {
         &self.dir
     }
 
-    /// The tables and files of values that are in use.
+    /// Returns the live tables and value files.
     pub(super) fn files(&self) -> BTreeMap<PathBuf, Content> {
         let tables = self.engine().list().1.into_iter();
         let tables = tables.map(|(path, checksum)| (path, Content::Table(checksum)));
@@ -163,13 +164,14 @@ impl Tree {
         tables.chain(values).collect()
     }
 
-    /// Checks that the list of files on disk is the present one, unless a new one is written meanwhile.
+    /// Verifies that the file list on disk is the current one. The check is skipped if a new list is written
+    /// concurrently.
     pub(super) fn check_list(&self) -> Result<(), StoreError> {
         let (before, _) = self.engine().list();
         let checked = corruption::check_list(&self.dir).and_then(|()| corruption::named(&self.dir));
         match checked {
             _ if self.engine().list().0 != before => Ok(()),
-            Ok((named, _)) if named < before => Err(corruption::damaged(&self.dir.join("current"), "is an older copy")),
+            Ok((named, _)) if named < before => Err(corruption::damaged(&self.dir.join("current"), "file is an older copy")),
             checked => checked.map(drop),
         }
     }
@@ -178,7 +180,7 @@ impl Tree {
         self.scrub.lock()
     }
 
-    /// To be called when files were written: an edit of them shows from then on.
+    /// Registers new files with the scrub, so that later edits are detected. Must be called after files are written.
     fn note_files(&self) {
         let mut scrub = self.scrub.lock();
         scrub.update(&self.files());
@@ -188,20 +190,20 @@ impl Tree {
         self.values.engine()
     }
 
-    /// Large values are kept apart from here on, which releases before level 1 do not know.
+    /// Enables separate files for large values, which releases before format level 1 cannot read.
     pub(super) fn separate_values(&self) {
         self.values.separate();
     }
 
-    /// Writes a batch, which is invisible until [`Written::publish`].
+    /// Writes a batch, which is invisible until [`PendingBatch::publish`].
     pub(super) fn write(&self, changes: impl IntoIterator<Item = Change>) -> Written<'_> {
         let batch = self.batch.lock();
         let number = self.engine().take_number();
         let visible = self.visible.load(Ordering::Acquire);
-        assert!(number >= visible, "SM-4: batch {number} where readers see all below {visible}");
+        assert!(number >= visible, "SM-4: batch {number} is below the visible sequence number {visible}");
         let changes: Vec<Change> = changes.into_iter().collect();
         let current = changes.iter().filter(|(key, value)| key.first() == Some(&b'd') && value.is_some());
-        // SM-12: before it is visible.
+        // SM-12: split gaps before the batch becomes visible.
         self.gaps.lock().on_batch(number, current.map(|(key, _)| key));
         let mut bytes = 0;
         for (key, value) in changes {
@@ -222,14 +224,14 @@ impl Tree {
         Pin { tree: self.clone(), number }
     }
 
-    /// The numbers at which reads are under way. A later one sees all that is visible now.
+    /// Returns the sequence numbers of all active readers. Any later reader sees everything that is visible now.
     pub(super) fn readers(&self) -> Vec<u64> {
         let pins = self.pins.lock();
         let numbers = pins.reads.keys().chain(pins.snapshots.keys());
         numbers.copied().collect()
     }
 
-    /// No read through the engine needs versions below this number.
+    /// Returns the sequence number below which no read goes through the engine.
     fn watermark(&self) -> u64 {
         let pins = self.pins.lock();
         let oldest = pins.reads.keys().next().copied();
@@ -237,38 +239,38 @@ impl Tree {
         oldest.saturating_sub(1)
     }
 
-    /// Makes the newest file list visible, so that older ones can be removed although no batch is written.
+    /// Makes the newest file list visible, so that older ones can be removed even if no batch is written.
     fn publish_files(&self) {
-        // No batch is half written: every number so far belongs to a whole batch or to a file list.
+        // Under this lock, every allocated sequence number belongs to a complete batch or a file list.
         let _between_batches = self.batch.lock();
         self.visible.store(self.engine().next_number(), Ordering::Release);
     }
 
-    /// Begins a flush. Waits for the one that is under way.
+    /// Starts a flush, after waiting for any flush in progress.
     pub(super) fn begin_flush(&self) -> Flush<'_> {
         Flush { tree: self, sealed: 0, _one: self.flushing.lock() }
     }
 
-    /// Writes all batches to files. Blocks for the disk.
+    /// Flushes all batches. Blocks on disk I/O.
     pub(super) fn flush(&self) -> Result<(), StoreError> {
         let mut flush = self.begin_flush();
         flush.seal();
         flush.write()
     }
 
-    /// Merges files, and removes the old ones unless a read needs them. Returns whether there was anything to merge: then there may be more.
-    /// Blocks for the disk.
+    /// Runs one compaction and removes its input files unless a read needs them. Returns `true` if there was work, in
+    /// which case more may remain. Blocks on disk I/O.
     pub(super) fn compact(&self) -> Result<bool, StoreError> {
-        // Files of values that reads needed at the last flush. On a full disk there may be no next one.
+        // Remove value files that reads still needed at the last flush. On a full disk there may be no further flush.
         self.values.remove_unused(0, &self.readers())?;
-        // Files of an earlier merge that reads needed at that time.
+        // Remove tables that reads still needed after an earlier compaction.
         if self.engine().has_replaced() && self.pins.lock().reads.is_empty() {
             self.drop_replaced()?;
         }
         self.finish_merge(self.engine().compact(self.watermark()))
     }
 
-    /// Publishes the result of a merge, and removes the files that it has replaced. Passes on whether there was a merge.
+    /// Publishes the result of a compaction and removes the files that it replaced. Returns whether a compaction ran.
     fn finish_merge(&self, merged: Result<bool, StoreError>) -> Result<bool, StoreError> {
         self.publish_files();
         if merged? {
@@ -279,24 +281,24 @@ impl Tree {
         Ok(false)
     }
 
-    /// Bytes of the tables, without the files of large values.
+    /// Returns the size of the tables, excluding value files.
     pub(super) fn table_bytes(&self) -> u64 {
         self.engine().disk_bytes()
     }
 
-    /// From here on merges may drop what is behind this horizon. To be called when all that was written below it is on disk.
+    /// Allows compactions to drop the history before `horizon`. All writes below it must already be durable.
     pub(super) fn set_horizon(&self, horizon: Horizon) {
         self.engine().set_horizon(horizon);
     }
 
-    /// [`Engine::more_expired`]
+    /// See [`Engine::newly_expired_bytes`].
     pub(super) fn more_expired(&self, horizon: Horizon) -> u64 {
         self.engine().more_expired(horizon)
     }
 
-    /// The engine removes files that no read can reach when it writes its next list, which an idle tree would not.
+    /// Removes obsolete files. The engine does so only when it writes a new file list, which an idle tree never would.
     fn drop_replaced(&self) -> Result<(), StoreError> {
-        // The list of the merge must be numbered below the version that readers see by then, so one number is skipped.
+        // Skip one sequence number, so that the compaction's file list is below the version that readers will see.
         {
             let _between_batches = self.batch.lock();
             self.engine().take_number();
@@ -311,19 +313,19 @@ impl Tree {
     #[cfg(feature = "simulation")]
     pub(super) fn check_gaps(self: &Arc<Self>) -> Result<(), StoreError> {
         let (pin, gaps) = {
-            // Between batches, so that both are of the same moment.
+            // Exclude batches, so that the pin and the gaps are consistent.
             let _between_batches = self.batch.lock();
             (self.pin(), self.gaps.lock().all())
         };
         for (from, to) in gaps {
             if pin.range(Bound::Included(from), Bound::Excluded(to)).next().is_some() {
-                return Err(StoreError::Damaged("SM-12: a gap holds a key".into()));
+                return Err(StoreError::Damaged("SM-12: a deleted range contains a live key".into()));
             }
         }
         Ok(())
     }
 
-    /// Ranges of current versions are not read, and nothing is written, until it is dropped.
+    /// Blocks writes and range reads of current versions until the returned guard is dropped.
     #[cfg(test)]
     pub(super) fn hold_ranges(&self) -> impl Sized {
         self.gaps.lock()
@@ -338,12 +340,12 @@ impl Tree {
         self.values.disk_bytes()
     }
 
-    /// The files of large values.
+    /// Returns the layer that manages the value files.
     pub(super) fn values(&self) -> &WithValues {
         &self.values
     }
 
-    /// Removes the directory when the last reference is dropped.
+    /// Marks the directory for removal when the last reference is dropped.
     pub(super) fn abandon(&self) {
         self.obsolete.store(true, Ordering::Release);
     }
@@ -354,15 +356,15 @@ impl Drop for Tree {
         if self.obsolete.load(Ordering::Acquire)
             && let Err(error) = std::fs::remove_dir_all(&self.dir)
         {
-            tracing::warn!(dir = %self.dir.display(), %error, "an old tree stays; the next start removes it");
+            tracing::warn!(dir = %self.dir.display(), %error, "cannot remove an obsolete tree; it will be removed on the next start");
         }
     }
 }
 
-/// A flush of a tree, the only one at a time.
+/// A flush in progress. A tree has at most one at a time.
 pub(super) struct Flush<'a> {
     tree: &'a Tree,
-    /// All batches below are in sealed memtables.
+    /// All batches below this sequence number are in sealed memtables.
     sealed: u64,
     _one: MutexGuard<'a, ()>,
 }
@@ -375,7 +377,7 @@ impl Flush<'_> {
         self.sealed = self.tree.engine().next_number();
     }
 
-    /// Writes sealed memtables to files. Blocks for the disk.
+    /// Writes sealed memtables to files. Blocks on disk I/O.
     pub(super) fn write(self) -> Result<(), StoreError> {
         self.finish(self.tree.values.flush(self.tree.watermark()))
     }
@@ -398,7 +400,7 @@ impl Flush<'_> {
     }
 }
 
-/// A batch that is not visible yet; no other begins before it is.
+/// A batch that is written but not yet visible. It blocks other batches until it is published.
 #[must_use = "a batch that is never published becomes visible with the next one"]
 pub(super) struct Written<'a> {
     tree: &'a Tree,
@@ -408,7 +410,7 @@ pub(super) struct Written<'a> {
 }
 
 impl Written<'_> {
-    /// Makes it visible. Returns its bytes.
+    /// Makes the batch visible and returns its size.
     pub(super) fn publish(self) -> u64 {
         self.tree.visible.store(self.number + 1, Ordering::Release);
         self.bytes
@@ -426,12 +428,12 @@ impl Pin {
         self.tree.values.get(key, self.number)
     }
 
-    /// The number of the batch that wrote a key's value.
+    /// Returns the sequence number of the batch that wrote a key's value.
     pub(super) fn written_at(&self, key: &[u8]) -> Result<Option<u64>, StoreError> {
         self.tree.engine().written_at(key, self.number)
     }
 
-    /// The pairs from `from` to `to`, in key order.
+    /// Returns the pairs from `from` to `to`, in key order.
     pub(super) fn range(
         &self,
         from: Bound<Vec<u8>>,
@@ -440,7 +442,7 @@ impl Pin {
         self.tree.values.range(from, to, self.number)
     }
 
-    /// Their keys, the last one first.
+    /// Returns the keys from `from` to `to`, in descending order.
     pub(super) fn keys_backwards(
         &self,
         from: Vec<u8>,
@@ -449,7 +451,7 @@ impl Pin {
         self.tree.engine().keys_backwards(from, to, self.number)
     }
 
-    /// [`Pin::range`] without the pairs whose key is not wanted, whose values are not read.
+    /// Like [`Pin::range`], but skips the keys that `is_wanted` rejects, without loading their values.
     pub(super) fn range_of(
         &self,
         from: Bound<Vec<u8>>,
@@ -459,17 +461,17 @@ impl Pin {
         self.tree.values.range_of(from, to, self.number, is_wanted)
     }
 
-    /// The place of a version's value; `None`: it is in the tree, or the version is not there.
+    /// Returns a version's value pointer, or `None` if the value is inline or the version does not exist.
     pub(super) fn place_of(&self, key: &[u8]) -> Result<Option<Place>, StoreError> {
         self.tree.values.place_of(key, self.number)
     }
 
-    /// The number of the first batch that it does not show.
+    /// Returns the sequence number of the first batch that this pin does not see.
     pub(super) fn number(&self) -> u64 {
         self.number
     }
 
-    /// Keeps what it shows for long: a pin would also keep all memtables since.
+    /// Returns a long-lived snapshot of this version. Unlike a pin, it does not keep later memtables alive.
     pub(super) fn hold(&self) -> Held {
         let number = self.number;
         *self.tree.pins.lock().snapshots.entry(number).or_default() += 1;
@@ -477,7 +479,7 @@ impl Pin {
     }
 }
 
-/// See [`Pin::hold`].
+/// A long-lived view of a tree, created by [`Pin::snapshot`].
 pub(super) struct Held {
     pairs: engine::Held,
     tree: Arc<Tree>,
@@ -485,7 +487,7 @@ pub(super) struct Held {
 }
 
 impl Held {
-    /// [`Pin::range`]
+    /// Returns the pairs from `from` to `to`, in key order.
     pub(super) fn range(
         &self,
         from: Bound<Vec<u8>>,
@@ -507,7 +509,7 @@ impl Drop for Pin {
     }
 }
 
-/// First key after all keys with this prefix.
+/// Returns the exclusive upper bound of the keys that start with `prefix`.
 pub(super) fn after_prefix(prefix: &[u8]) -> Bound<Vec<u8>> {
     let mut end = prefix.to_vec();
     while let Some(last) = end.pop() {

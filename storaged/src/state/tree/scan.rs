@@ -1,4 +1,5 @@
-//! Reads current versions in key order, and notes where many in a row were deleted, so that the next read steps over them ([`deleted_ranges`]).
+//! Scans current versions in key order, and records long runs of tombstones so that later scans can skip them
+//! ([`deleted_ranges`]).
 
 use super::{Pin, deleted_ranges};
 use crate::state::engine::{Pair, Pairs};
@@ -9,7 +10,7 @@ use std::ops::Bound;
 use std::time::{Duration, Instant};
 
 impl Pin {
-    /// The current versions from `from` to `to`, in key order. Steps over deleted ones once only.
+    /// Returns the current versions from `from` to `to`, in key order. Long runs of tombstones are scanned only once.
     pub(crate) fn current_range(&self, from: Vec<u8>, to: Bound<Vec<u8>>) -> CurrentRange<'_> {
         let scan = self.tree.gaps.lock().begin(self.number);
         let mut range = CurrentRange {
@@ -30,24 +31,24 @@ impl Pin {
     }
 }
 
-/// See [`Pin::current_range`].
+/// The iterator returned by [`Pin::current_range`].
 pub(crate) struct CurrentRange<'a> {
     pin: &'a Pin,
-    /// `None`: there is none.
+    /// The exclusive end of the range, or `None` if it is unbounded.
     end: Option<Vec<u8>>,
     /// The pairs up to the next gap, or to the end.
     pairs: Option<Pairs>,
-    /// The first key behind that gap.
+    /// The exclusive end of the next gap.
     behind: Option<Vec<u8>>,
-    /// There is no key from here to the next pair.
+    /// The start of the empty range that precedes the next pair.
     passed: Vec<u8>,
-    /// `None`: it may find no gap.
+    /// The scan's registration, or `None` if it must not record gaps.
     scan: Option<deleted_ranges::Scan>,
     stopwatch: Option<Stopwatch>,
 }
 
 impl CurrentRange<'_> {
-    /// Reads on from this key.
+    /// Continues the scan at `from`.
     fn go_on(&mut self, from: Vec<u8>) {
         let number = self.pin.number;
         let (from, gap) = {
@@ -56,7 +57,7 @@ impl CurrentRange<'_> {
             let gap = gaps.next(&from, number);
             (from, gap)
         };
-        // A gap may reach beyond the range, which the engine does not take.
+        // A gap may extend past the end of the range, and the engine does not accept inverted bounds.
         if self.end.as_ref().is_some_and(|end| *end <= from) {
             return;
         }
@@ -73,7 +74,7 @@ impl CurrentRange<'_> {
         self.pairs = Some(values.range(Bound::Included(from), to, number));
     }
 
-    /// Keeps the range up to `to` as a gap if many marks were passed in it.
+    /// Records the empty range up to `to` as a gap if it contained many tombstones.
     fn pass(&mut self, to: &[u8]) {
         let (Some(scan), Some(stopwatch)) = (&self.scan, &mut self.stopwatch) else {
             return;
@@ -99,7 +100,7 @@ impl Iterator for CurrentRange<'_> {
                         self.passed.clone_from(key);
                         self.passed.push(0);
                     }
-                    // SM-12: nobody knows which keys cannot be read.
+                    // SM-12: an unreadable range may contain keys, so stop recording gaps.
                     Err(_) => self.stopwatch = None,
                 }
                 return Some(pair);
@@ -122,8 +123,10 @@ impl Drop for CurrentRange<'_> {
     }
 }
 
-/// Measures the processor time of this thread, where it passes: while others keep a thread from its processor no marks are passed.
-/// That costs a system call, so it is asked for after long laps only, and may then count the short ones before, too.
+/// Measures this thread's CPU time, so that time spent descheduled is not mistaken for tombstones.
+///
+/// Reading the CPU time costs a system call, so it is done only after long laps, and the result may include earlier
+/// short laps.
 struct Stopwatch {
     lap: Instant,
     used: Duration,
@@ -134,7 +137,7 @@ impl Stopwatch {
         Stopwatch { lap: now(), used: thread_time() }
     }
 
-    /// At most the time since the last lap, or the start.
+    /// Returns the cost of this lap, which is at most the time since the previous lap or the start.
     fn lap(&mut self) -> Duration {
         let now = now();
         let passed = now.saturating_duration_since(std::mem::replace(&mut self.lap, now));
@@ -148,7 +151,7 @@ impl Stopwatch {
     }
 }
 
-/// The processor time of this thread.
+/// Returns the CPU time of this thread.
 fn thread_time() -> Duration {
     let time = clock_gettime(ClockId::CLOCK_THREAD_CPUTIME_ID);
     time.map_or(Duration::MAX, Duration::from)
@@ -161,7 +164,7 @@ mod tests {
     use lsm_tree::Cache;
     use std::sync::Arc;
 
-    /// A job that takes long stands before those that are done.
+    /// Models a queue in which a long-running job precedes the finished ones.
     #[test]
     fn deletions_behind_a_key_are_stepped_over_once() {
         let dir = tempfile::tempdir().unwrap();
@@ -184,7 +187,7 @@ mod tests {
         assert_eq!(read(), [b"da", b"de"]);
         assert_eq!(skipped(), Some(b"de".to_vec()));
         assert_eq!(read(), [b"da", b"de"]);
-        // Done again, it lies in the middle of the others.
+        // A requeued job lands in the middle of the gap.
         write(&[b"dc"], Some(b"job"));
         assert_eq!(read(), [b"da", b"dc", b"de"]);
     }

@@ -1,8 +1,8 @@
-//! Compares a tree's files with their checksums in the background, so that damage is found before a read meets it.
+//! Verifies the checksums of a tree's files in the background, so that damage is found before a read hits it.
 //!
-//! The files never change. So one is read at once when the file system says that it has, which shows an edit within a second. All are read after
-//! a start and once a day, which shows rot, and an edit while the node was stopped. A file of values that was deleted then shows in one pass
-//! over the tree's pairs.
+//! Files are immutable, so a file is verified as soon as its metadata changes, which detects an edit within a second.
+//! All files are also verified after startup and once a day, which detects bit rot and edits made while the node was
+//! stopped. One pass over the tree's pairs detects value files that were deleted while it was stopped.
 
 use super::Tree;
 use crate::state::engine::corruption;
@@ -14,23 +14,23 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-/// A file is read again after so long.
+/// Interval at which an unchanged file is verified again.
 const AGAIN: Duration = Duration::from_secs(86_400);
-/// After so many bytes a round reads no further file that has not changed.
+/// Bytes per round after which only modified files are read.
 const ROUND_BYTES: u64 = 32 << 20;
-/// A round asks the file system about so many files.
+/// Maximum number of files whose metadata is checked per round.
 const ROUND_FILES: usize = 512;
 
-/// What a file has to hold.
+/// The expected content of a file.
 #[derive(Clone, Copy)]
 pub(crate) enum Content {
     /// A table, with the checksum of the whole file.
     Table(u128),
-    /// The file of large values with this number.
+    /// The value file with this number.
     Values(u64),
 }
 
-/// What changes with each write to a file, and cannot be set back: inode, size, and time of the last change.
+/// File metadata that reveals a write and cannot be reset: inode, size and change time.
 #[derive(Clone, Copy, PartialEq, Eq)]
 struct Stamp {
     inode: u64,
@@ -52,28 +52,29 @@ impl Stamp {
         })
     }
 
-    /// Whether a split or a merge of another partition explains the change: they add and remove names of the file.
+    /// Returns whether the change is explained by a split or by another partition's compaction, which add and remove
+    /// hard links.
     fn is_relinked(self, was: Stamp) -> bool {
         self.links != was.links && (self.inode, self.bytes, self.modified) == (was.inode, was.bytes, was.modified)
     }
 }
 
-/// How a file was when it was last read, and when that was. No stamp: it was missing.
+/// A file's stamp at its last verification (`None` if it was missing), and the time of that verification.
 type Seen = (Option<Stamp>, Instant);
 
-/// What is known of a tree's files.
+/// The scrub state of a tree's files.
 #[derive(Default)]
 pub(super) struct Scrub {
-    /// `None`: not read since the start.
+    /// The last check of each file, or `None` if it has not been verified since startup.
     files: BTreeMap<PathBuf, Option<Seen>>,
-    /// The next round begins after this file.
+    /// The next round starts after this file.
     last: PathBuf,
-    /// The key from which the look for missing files of values goes on. `None`: it has ended.
+    /// The key at which the search for missing value files resumes, or `None` once it has finished.
     unsearched: Option<Vec<u8>>,
 }
 
 impl Scrub {
-    /// Files that were there before this process.
+    /// Creates the scrub state for files that predate this process.
     pub(super) fn of_old(files: BTreeMap<PathBuf, Content>) -> Scrub {
         Scrub {
             unsearched: (!files.is_empty()).then(Vec::new),
@@ -82,7 +83,7 @@ impl Scrub {
         }
     }
 
-    /// Takes the tree's present files. Those that are new were just written, and count as right.
+    /// Updates the set of files. New files were just written and are assumed to be intact.
     pub(super) fn update(&mut self, files: &BTreeMap<PathBuf, Content>) {
         self.files.retain(|path, _| files.contains_key(path));
         for path in files.keys() {
@@ -93,7 +94,7 @@ impl Scrub {
         }
     }
 
-    /// The files of the next round, with what is known of them.
+    /// Returns the files of the next round, each with its last check.
     fn next_round(&mut self) -> Vec<(PathBuf, Option<Seen>)> {
         let later = self.files.iter().filter(|(path, _)| **path > self.last);
         let earlier = self.files.iter().filter(|(path, _)| **path <= self.last);
@@ -107,10 +108,11 @@ impl Scrub {
 }
 
 impl Tree {
-    /// Reads the files that are due. Blocks for the disk.
+    /// Verifies the files that are due. Blocks on disk I/O.
     ///
     /// # Errors
-    /// One is damaged, or the disk. That file is due again only when it changes, or after a day.
+    /// Returns an error if a file is damaged or cannot be read. That file is due again only when it changes, or after a
+    /// day.
     pub(crate) fn scrub(self: &Arc<Self>) -> Result<(), StoreError> {
         let files = self.files();
         let round = self.scrub_state().next_round();
@@ -129,7 +131,7 @@ impl Tree {
             if let Some(known) = self.scrub_state().files.get_mut(&path) {
                 *known = Some((stamp, now()));
             }
-            // Unless a merge has removed it meanwhile.
+            // Ignore the error if a concurrent compaction has removed the file.
             if checked.is_err() && self.files().contains_key(&path) {
                 return checked;
             }
@@ -137,7 +139,7 @@ impl Tree {
         self.search(ROUND_BYTES.saturating_sub(read_bytes))
     }
 
-    /// Goes on with the look for missing files of values. It ends with the first one.
+    /// Continues the search for missing value files. The search stops at the first one found.
     fn search(self: &Arc<Self>, bytes_max: u64) -> Result<(), StoreError> {
         let Some(from) = self.scrub_state().unsearched.take() else {
             return Ok(());
@@ -149,7 +151,7 @@ impl Tree {
         Ok(())
     }
 
-    /// Takes all files for right as they are, until they are due again.
+    /// Treats all files as intact until they are next due.
     pub(crate) fn accept_files(&self) {
         let files = self.files();
         let mut scrub = self.scrub_state();
@@ -157,23 +159,23 @@ impl Tree {
         scrub.update(&files);
     }
 
-    /// Reads one file. Of large values those that a version refers to are read: the tree has their checksums.
+    /// Verifies one file. In a value file only the referenced values are read, because their checksums are in the tree.
     pub(crate) fn check_file(self: &Arc<Self>, path: &Path, content: Content) -> Result<(), StoreError> {
         if !path.try_exists()? {
-            return Err(corruption::damaged(path, "is missing"));
+            return Err(corruption::damaged(path, "file is missing"));
         }
         if path.is_dir() {
-            return Err(corruption::damaged(path, "is a directory, not a file"));
+            return Err(corruption::damaged(path, "path is a directory, not a file"));
         }
         match content {
             Content::Table(checksum) => corruption::check_table(path, checksum),
             Content::Values(file) => {
-                // An editor may have put another file in its place.
+                // Reopen the file, because an editor may have replaced it.
                 self.values().close(file);
                 let pin = self.pin();
                 let (users, _) = self.values().users(file, pin.number())?;
                 let checked = users.iter().try_for_each(|(key, _)| pin.get(key).map(drop));
-                // Idle partitions keep no descriptors.
+                // Idle partitions should not hold file descriptors.
                 self.values().close(file);
                 checked
             }

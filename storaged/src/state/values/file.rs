@@ -1,15 +1,15 @@
-//! A file of values: written once, as a whole, and never changed.
+//! The format of a value file, which is written once and never modified.
 //!
-//! | bytes | what |
+//! | bytes | content |
 //! |---|---|
 //! | 8 | `MAREEVAL` |
-//! | 4 | version of this format: 0 |
-//! | | the values, as they are in a tree, one after the other |
-//! | | the index: postcard of `Vec<Listed>` |
-//! | 8 | bytes of the index |
+//! | 4 | format version: 0 |
+//! | | the concatenated values, encoded as in the tree |
+//! | | the index: a postcard-encoded `Vec<IndexEntry>` |
+//! | 8 | length of the index |
 //! | 4 | CRC-32C of the index |
 //!
-//! Integers are little-endian. A value's own checksum stands in the tree, with its place.
+//! Integers are little-endian. The checksum of each value is stored in the tree, in its value pointer.
 
 use crate::io::sync_dir;
 use crate::state::error::StoreError;
@@ -23,7 +23,7 @@ use std::path::{Path, PathBuf};
 
 pub(super) const HEAD: &[u8] = b"MAREEVAL\0\0\0\0";
 const TAIL_BYTES: usize = 12;
-/// Bytes before the first value.
+/// Size of the header that precedes the first value.
 pub(super) const HEAD_BYTES: u64 = HEAD.len() as u64;
 
 /// An entry of the index.
@@ -31,9 +31,9 @@ pub(super) const HEAD_BYTES: u64 = HEAD.len() as u64;
 pub(super) struct Listed {
     /// The history key of the version: its user key and revision.
     pub(super) version: Bytes,
-    /// Where the value begins.
+    /// The offset of the value in the file.
     pub(super) offset: u64,
-    /// Its length.
+    /// The length of the value.
     pub(super) bytes: u32,
 }
 
@@ -41,7 +41,7 @@ pub(super) fn path(dir: &Path, number: u64) -> PathBuf {
     dir.join(number.to_string())
 }
 
-/// Writes a file durably. It is there whole or not at all.
+/// Writes a value file atomically and durably.
 pub(super) fn write(dir: &Path, number: u64, index: &[Listed], values: &[Bytes]) -> io::Result<()> {
     let new = dir.join(format!("new-{number}"));
     let mut file = BufWriter::new(File::create(&new)?);
@@ -58,17 +58,17 @@ pub(super) fn write(dir: &Path, number: u64, index: &[Listed], values: &[Bytes])
     sync_dir(dir)
 }
 
-/// Reads the index of a file.
+/// Reads the index of a value file.
 ///
 /// # Errors
-/// Damage, or the disk.
+/// Returns an error if the file is damaged or cannot be read.
 pub(super) fn read_index(dir: &Path, number: u64) -> Result<Vec<Listed>, StoreError> {
     let path = path(dir, number);
     let file = File::open(&path)?;
     let all = file.metadata()?.len();
     let damaged = || {
         StoreError::Damaged(format!(
-            "{}: its index, which ends at byte {all}, is not what was written: the file is edited there, cut short or extended",
+            "{}: the index, which ends at byte {all}, is corrupt: the file was modified, truncated or extended",
             path.display()
         ))
     };
@@ -78,7 +78,7 @@ pub(super) fn read_index(dir: &Path, number: u64) -> Result<Vec<Listed>, StoreEr
     let mut tail = [0; TAIL_BYTES];
     file.read_exact_at(&mut tail, end)?;
     let (bytes, sum) = tail.split_at(8);
-    let bytes = u64::from_le_bytes(bytes.try_into().expect("eight bytes"));
+    let bytes = u64::from_le_bytes(bytes.try_into().expect("the slice has 8 bytes"));
     let begin = end.checked_sub(bytes).filter(|at| *at >= HEAD_BYTES);
     let begin = begin.ok_or_else(damaged)?;
     let mut index = vec![0; usize::try_from(bytes).map_err(|_| damaged())?];

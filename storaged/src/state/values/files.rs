@@ -1,4 +1,4 @@
-//! The files of values of one tree, and the values that are in none yet.
+//! Manages a tree's value files and the values that are not flushed yet.
 
 use super::file::{self, HEAD_BYTES, Listed};
 use super::pointer::Place;
@@ -15,18 +15,18 @@ use std::os::unix::fs::FileExt;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-/// So many files are kept open.
+/// Maximum number of cached file handles.
 const OPEN_MAX: usize = 256;
 
-/// A file below this size is small. Each flush makes one, however few large values there are.
+/// Size below which a file counts as small. A flush creates a file even for very few large values.
 const SMALL_BYTES: u64 = 1 << 20;
-/// With so many small files the oldest ones are written anew, into one.
+/// Number of small files above which the oldest are combined into one.
 const SMALL_MAX: usize = 32;
 
-/// Values that are in no file yet.
+/// The buffered content of a value file that has not been written yet.
 struct Waiting {
     file: u64,
-    /// The number of the first batch with a value in it.
+    /// The sequence number of the first batch with a value in this file.
     since: u64,
     index: Vec<Listed>,
     values: Vec<Bytes>,
@@ -46,40 +46,40 @@ impl Waiting {
 
 pub(super) struct State {
     open: Waiting,
-    /// Those of sealed memtables, oldest first.
+    /// The pending files of sealed memtables, oldest first.
     sealed: Vec<Arc<Waiting>>,
     /// All files by number.
     pub(super) files: BTreeMap<u64, Written>,
     handles: HashMap<u64, Arc<File>>,
-    /// Files that are not used any more, with the numbers at which a read needs them.
+    /// Unreferenced files, each with the range of sequence numbers at which a read still needs it.
     pub(super) unused: BTreeMap<u64, Range<u64>>,
-    /// The tree on disk has all batches below this number.
+    /// All batches below this sequence number are durable.
     durable: u64,
-    /// Bytes that were forgotten of files which are not written yet.
+    /// Dead bytes in the files that have not been written yet.
     forgotten: BTreeMap<u64, u64>,
     pub(super) is_space_scarce: bool,
 }
 
-/// What is known of a file.
+/// Metadata of a value file on disk.
 pub(super) struct Written {
-    /// Its size.
+    /// The file size.
     pub(super) bytes: u64,
-    /// [`Waiting::since`]; 0 after a start.
+    /// See [`PendingFile::first_seqno`]. It is 0 after a restart.
     since: u64,
-    /// `None`: nobody has looked since the start.
+    /// The file's usage, or `None` if it has not been checked since startup.
     values: Option<Usage>,
 }
 
-/// Bytes of the values in a file.
+/// The size of the values in a file.
 #[derive(Clone, Copy, Default)]
 struct Usage {
     all: u64,
-    /// Of those that no version refers to any more.
+    /// Size of the values that no version refers to any more.
     forgotten: u64,
 }
 
 impl Written {
-    /// Whether more than half of it is unused, or more than a sixteenth if disk space is scarce.
+    /// Returns whether more than half of the file is dead, or more than a sixteenth if disk space is scarce.
     fn is_wasteful(&self, is_space_scarce: bool) -> bool {
         let values = self.values;
         values.is_some_and(|values| values.forgotten > values.all / if is_space_scarce { 16 } else { 2 })
@@ -87,13 +87,14 @@ impl Written {
 }
 
 impl State {
-    /// The files that are not about to go, in order.
+    /// Returns the files that are not scheduled for removal, in order.
     pub(super) fn kept(&self) -> impl Iterator<Item = (u64, &Written)> {
         let files = self.files.iter().map(|(number, file)| (*number, file));
         files.filter(|(number, _)| !self.unused.contains_key(number))
     }
 
-    /// The next file to rewrite. The one with the fewest live bytes comes first, because it needs the least free space.
+    /// Returns the next file to rewrite. The one with the fewest live bytes comes first, because it needs the least
+    /// free space.
     fn due(&self) -> Option<u64> {
         let small = || self.kept().filter(|(_, file)| file.bytes < SMALL_BYTES);
         let wasteful = self.kept().filter(|(_, file)| file.is_wasteful(self.is_space_scarce));
@@ -103,10 +104,10 @@ impl State {
     }
 }
 
-/// The files of values of one tree.
+/// The value files of one tree.
 pub(super) struct Files {
     pub(super) dir: PathBuf,
-    /// The files that were there when the tree was opened.
+    /// The files that existed when the tree was opened.
     pub(super) found: BTreeSet<u64>,
     pub(super) state: Mutex<State>,
 }
@@ -123,7 +124,7 @@ impl Files {
                         let written = Written { bytes, since: 0, values: None };
                         files.insert(number, written);
                     }
-                    // A crash has left it.
+                    // This is a temporary file left by a crash.
                     _ => std::fs::remove_file(entry.path())?,
                 }
             }
@@ -143,9 +144,9 @@ impl Files {
         Ok(Files { dir, found, state: Mutex::new(state) })
     }
 
-    /// Adds the value of a version that the batch `number` writes.
+    /// Buffers the value of a version that batch `seqno` writes, and returns its pointer.
     pub(super) fn add(&self, version: Vec<u8>, revision: Revision, value: &Bytes, number: u64) -> Place {
-        let bytes = u32::try_from(value.len()).expect("values are bounded");
+        let bytes = u32::try_from(value.len()).expect("value sizes are limited");
         let open = &mut self.state.lock().open;
         if open.values.is_empty() {
             open.since = number;
@@ -157,7 +158,7 @@ impl Files {
         Place { revision, file: open.file, offset, bytes, sum: crc32c::crc32c(value) }
     }
 
-    /// Ends the file of the open memtable, when that is sealed.
+    /// Seals the pending file. Must be called when the active memtable is sealed.
     pub(super) fn seal(&self) {
         let mut state = self.state.lock();
         if !state.open.values.is_empty() {
@@ -167,7 +168,7 @@ impl Files {
         }
     }
 
-    /// Bytes of the files that [`Files::flush`] would write.
+    /// Returns the size of the files that [`ValueFiles::flush`] would write.
     pub(super) fn sealed_bytes(&self) -> u64 {
         let state = self.state.lock();
         state.sealed.iter().map(|sealed| sealed.end).sum()
@@ -181,12 +182,12 @@ impl Files {
             };
             if !self.dir.is_dir() {
                 std::fs::create_dir_all(&self.dir)?;
-                sync_dir(self.dir.parent().expect("it is in a tree's directory"))?;
+                sync_dir(self.dir.parent().expect("the values directory is inside a tree directory"))?;
             }
             let (number, bytes) = (next.file, next.end);
             let written = file::write(&self.dir, number, &next.index, &next.values);
             if let Err(error) = written {
-                // If that fails, the next start removes it.
+                // If the removal fails, the next start cleans up.
                 let _ = std::fs::remove_file(self.dir.join(format!("new-{number}")));
                 return Err(error.into());
             }
@@ -205,7 +206,7 @@ impl Files {
         }
         let path = file::path(&self.dir, number);
         let opened = File::open(&path).map_err(|error| match error.kind() {
-            io::ErrorKind::NotFound => StoreError::Damaged(format!("{}: is missing (SM-13)", path.display())),
+            io::ErrorKind::NotFound => StoreError::Damaged(format!("{}: file is missing (SM-13)", path.display())),
             _ => error.into(),
         });
         let opened = Arc::new(opened?);
@@ -235,7 +236,7 @@ impl Files {
         let damaged = || {
             let path = file::path(&self.dir, place.file);
             let at = place.offset;
-            StoreError::Damaged(format!("{}: is not what was written at {at}", path.display()))
+            StoreError::Damaged(format!("{}: corrupt value at byte {at}", path.display()))
         };
         let mut value = vec![0; place.bytes as usize];
         match self.handle(place.file)?.read_exact_at(&mut value, place.offset) {
@@ -248,7 +249,7 @@ impl Files {
         Ok(value.into())
     }
 
-    /// What a file holds.
+    /// Reads the index of a value file.
     pub(super) fn index(&self, number: u64) -> Result<Vec<Listed>, StoreError> {
         file::read_index(&self.dir, number)
     }
@@ -276,7 +277,7 @@ impl Files {
         forgotten.extend(waiting.map(|waiting| (waiting.file, waiting.end)));
     }
 
-    /// Notes how many bytes of a file's values are used. Returns whether it should be written anew.
+    /// Records how many bytes of a file's values are live. Returns whether the file should be rewritten.
     pub(super) fn set_used(&self, number: u64, all: u64, used: u64) -> bool {
         let forgotten = all.saturating_sub(used);
         let mut state = self.state.lock();
@@ -286,23 +287,24 @@ impl Files {
         state.due() == Some(number)
     }
 
-    /// The next file to check. With `also_unknown`, a file of unknown usage comes first, since it may be entirely dead.
+    /// Returns the next file to check. With `include_unknown`, a file of unknown usage comes first, since it may be
+    /// entirely dead.
     pub(super) fn next_due(&self, also_unknown: bool) -> Option<u64> {
         let state = self.state.lock();
         let unknown = || state.kept().find(|(_, file)| file.values.is_none());
         also_unknown.then(unknown).flatten().map(|(number, _)| number).or_else(|| state.due())
     }
 
-    /// Notes that no read from `number` on needs a file.
+    /// Records that no read at `seqno` or later needs the file.
     pub(super) fn set_unused(&self, file: u64, number: u64) {
         let mut state = self.state.lock();
         let since = state.files.get(&file).map_or(0, |file| file.since);
-        // A read sees the batches below its number.
+        // A read sees only the batches below its sequence number.
         state.unused.insert(file, since + 1..number);
     }
 
-    /// Removes the files that are used neither by the tree on disk, which has all batches below `durable`, or more by an earlier call, nor by
-    /// these reads.
+    /// Removes the files that neither the durable tree nor `readers` need. All batches below `durable`, or below a
+    /// higher value from an earlier call, are durable.
     pub(super) fn remove_unused(&self, durable: u64, readers: &[u64]) -> io::Result<()> {
         let removed: Vec<u64> = {
             let mut state = self.state.lock();

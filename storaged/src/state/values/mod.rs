@@ -1,8 +1,11 @@
-//! Large values rest in files of their own, so that merges do not write them again: the tree has their places.
+//! Key-value separation: large values are stored in value files, so that compactions do not rewrite them. The tree
+//! holds pointers to them.
 //!
-//! A value waits in memory until the memtable with its place is flushed, and is in a file before. When its version is superseded, the
-//! place goes to the history, and the value stays. Counters tell which files may have lost their use ([`super::replica::compaction::large_values`]); what the tree
-//! refers to decides. Invariant SM-13: a file goes only when neither the tree on disk nor a pinned one refers to it.
+//! A value is buffered in memory, and written to its file just before the memtable with its pointer is flushed. When a
+//! version is superseded, only the pointer moves to the history. Usage counters suggest which files to reclaim
+//! ([`super::replica::compaction::large_values`]), but the references in the tree are authoritative.
+//!
+//! Invariant SM-13: a file is removed only when neither the durable tree nor a pinned version refers to it.
 
 mod file;
 mod files;
@@ -25,7 +28,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-/// Versions from so many bytes on are large. Tests write smaller ones, mostly.
+/// Returns the size at which a version counts as large. It is lower in tests, which mostly write small values.
 pub(super) fn large_bytes() -> usize {
     if cfg!(test) {
         24
@@ -36,26 +39,27 @@ pub(super) fn large_bytes() -> usize {
     }
 }
 
-/// Keys of versions, each with the bytes of its value.
+/// The keys of the versions that refer to a value file, each with the size of its value.
 pub(super) type Users = Vec<(Vec<u8>, u64)>;
 
-/// Files by number, each with what a read of it has failed with.
+/// Missing value files by number, each with the error from reading it.
 pub(super) type Missing = BTreeMap<u64, StoreError>;
 
-/// An engine with large values beside it.
+/// An engine combined with the value files for its large values.
 pub(super) struct WithValues {
     engine: Box<dyn Engine>,
     files: Arc<Files>,
-    /// Whether large values are kept apart: releases before level 1 do not know that.
+    /// Whether large values go to value files, which releases before format level 1 cannot read.
     separates: AtomicBool,
 }
 
-/// Whether the value of `key` may be kept apart: that of a version, unless merges may drop it, which files would not learn.
+/// Returns whether the value of `key` may go to a value file. Only versions qualify, except those that compaction
+/// drops, because the usage counters would miss the drop.
 fn may_be_apart(key: &[u8]) -> bool {
     matches!(key.first(), Some(b'd' | b'h')) && keys::superseded_at(key).is_none()
 }
 
-/// The pair itself, where there is only its place.
+/// Replaces a pair's value pointer, if it has one, with the value itself.
 fn resolved(files: &Files, (key, value): Pair) -> Result<Pair, StoreError> {
     match Place::decode(&value).filter(|_| may_be_apart(&key)) {
         Some(place) => Ok((key, files.read(&place)?)),
@@ -64,30 +68,30 @@ fn resolved(files: &Files, (key, value): Pair) -> Result<Pair, StoreError> {
 }
 
 impl WithValues {
-    /// An engine whose files are in `dir`.
+    /// Wraps an engine whose files are in `dir`.
     ///
     /// # Errors
-    /// The disk.
+    /// Returns an error if disk I/O fails.
     pub(super) fn over(engine: Box<dyn Engine>, dir: &Path) -> Result<WithValues, StoreError> {
         Ok(WithValues { engine, files: Arc::new(Files::open(dir.join("values"))?), separates: AtomicBool::new(false) })
     }
 
-    /// The engine below.
+    /// Returns the underlying engine.
     pub(super) fn engine(&self) -> &dyn Engine {
         &*self.engine
     }
 
-    /// Whether large values are kept apart.
+    /// Returns whether large values go to value files.
     pub(super) fn separates(&self) -> bool {
         self.separates.load(Ordering::Relaxed)
     }
 
-    /// From here on large values are kept apart.
+    /// Stores large values in value files from now on.
     pub(super) fn separate(&self) {
         self.separates.store(true, Ordering::Relaxed);
     }
 
-    /// [`Engine::insert`]. Returns how many bytes of the value wait to be flushed.
+    /// Like [`Engine::insert`], but separates large values. Returns the number of value bytes that now need flushing.
     pub(super) fn insert(&self, key: Vec<u8>, value: &Bytes, number: u64) -> u64 {
         let is_large = value.len() >= large_bytes() && self.separates();
         let place = (is_large && may_be_apart(&key)).then(|| self.place(&key, value, number));
@@ -99,10 +103,11 @@ impl WithValues {
         if waits { place.bytes.into() } else { 0 }
     }
 
-    /// The place of a version that is written, and whether its value waits for a file since. `None`: it is none.
+    /// Returns the pointer for a version being written, and whether its value was newly buffered. Returns `None` if
+    /// `value` is not an encoded version.
     fn place(&self, key: &[u8], value: &Bytes, number: u64) -> Option<(Place, bool)> {
         if let Some(older) = keys::parse_history(key) {
-            // The version was current until this batch: its value stays where it is.
+            // If the version was current until this batch, reuse its pointer.
             let current = self.engine.get(&keys::current(&older.key), number);
             let place = current.ok().flatten().and_then(|raw| Place::decode(&raw));
             if let Some(place) = place.filter(|place| place.revision == older.revision) {
@@ -115,7 +120,7 @@ impl WithValues {
         Some((self.files.add(version, revision, value, number), true))
     }
 
-    /// [`Engine::get`]
+    /// Like [`Engine::get`], but resolves value pointers.
     pub(super) fn get(&self, key: &[u8], number: u64) -> Result<Option<Bytes>, StoreError> {
         let Some(value) = self.engine.get(key, number)? else {
             return Ok(None);
@@ -126,18 +131,18 @@ impl WithValues {
         }
     }
 
-    /// The place of a version's value; `None`: it is in the tree, or the version is not there.
+    /// Returns a version's value pointer, or `None` if the value is inline or the version does not exist.
     pub(super) fn place_of(&self, key: &[u8], number: u64) -> Result<Option<Place>, StoreError> {
         let value = self.engine.get(key, number)?;
         Ok(value.and_then(|value| Place::decode(&value)))
     }
 
-    /// [`Engine::range`]
+    /// Like [`Engine::range`], but resolves value pointers.
     pub(super) fn range(&self, from: Bound<Vec<u8>>, to: Bound<Vec<u8>>, number: u64) -> Pairs {
         self.range_of(from, to, number, |_| true)
     }
 
-    /// [`Engine::range`], without the pairs whose key is not wanted: their values are not read.
+    /// Like [`Self::range`], but skips the keys that `is_wanted` rejects, without loading their values.
     pub(super) fn range_of(
         &self,
         from: Bound<Vec<u8>>,
@@ -154,11 +159,13 @@ impl WithValues {
         Box::new(wanted.map(move |pair| resolved(&files, pair?)))
     }
 
-    /// Looks for files that the tree refers to, and that were not there when it was opened: no list names them. Reads about `bytes_max` of
-    /// the pairs from the key `from` on. Returns the damage of each such file, and the key to go on from.
+    /// Searches for value files that the tree refers to but that did not exist when it was opened. No file list covers
+    /// value files, so this scans about `bytes_max` of pairs starting at `from`.
+    ///
+    /// Returns an error for each such file, and the key at which to resume.
     ///
     /// # Errors
-    /// A table is damaged, or the disk.
+    /// Fails if a table is damaged or cannot be read.
     pub(super) fn find_missing(
         &self,
         from: Vec<u8>,
@@ -174,7 +181,7 @@ impl WithValues {
             bytes += (key.len() + value.len()) as u64;
             let place = Place::decode(&value).filter(|_| may_be_apart(&key));
             if let Some(place) = place.filter(|place| !self.files.found.contains(&place.file)) {
-                // A file of that number may have been written since: the checksum tells whether it is the one.
+                // A file with that number may have been written since. The checksum shows whether it is the right one.
                 bytes += u64::from(place.bytes);
                 if let Err(error) = self.files.read(&place) {
                     missing.entry(place.file).or_insert(error);
@@ -184,7 +191,7 @@ impl WithValues {
         Ok((missing, None))
     }
 
-    /// [`Engine::hold`]. The files of values have to be kept, too.
+    /// Like [`Engine::snapshot`], but resolves value pointers. The caller must keep the value files from being removed.
     pub(super) fn hold(&self, number: u64) -> Held {
         let (held, files) = (self.engine.hold(number), self.files.clone());
         Box::new(move |from, to| {
@@ -193,15 +200,17 @@ impl WithValues {
         })
     }
 
-    /// [`Engine::rotate`]. Not while a flush is under way, which would write places without their values.
+    /// Like [`Engine::rotate`], but also seals the pending value file. Must not be called during a flush, which would
+    /// then write pointers without their values.
     pub(super) fn rotate(&self) {
         self.files.seal();
         self.engine.rotate();
     }
 
-    /// [`Engine::flush`]
+    /// Like [`Engine::flush`], but writes the value files first.
     pub(super) fn flush(&self, watermark: u64) -> Result<(), StoreError> {
-        // All or nothing: with a part of it on disk nothing could leave the log, which may need that room to go on.
+        // Check the space for both steps first. A partial flush would not let the log purge anything, and would use
+        // space that the log may need.
         let values = self.files.sealed_bytes();
         if values > 0 {
             self.engine.check_flush(values)?;
@@ -217,40 +226,39 @@ impl WithValues {
         self.engine.lsm().flush_for_cleanup(horizon, watermark)
     }
 
-    /// Has the next read of a file open it anew.
+    /// Closes a file's cached handle, so that the next read reopens it.
     pub(super) fn close(&self, file: u64) {
         self.files.close(file);
     }
 
-    /// Counts a value that no version refers to any more.
+    /// Counts a value as dead once no version refers to it.
     pub(super) fn forget(&self, place: &Place) {
         self.files.forget(place);
     }
 
-    /// While disk space is scarce, files are rewritten for a smaller gain.
+    /// Sets whether disk space is scarce, in which case files are rewritten for a smaller gain.
     pub(super) fn set_space_scarce(&self, is_scarce: bool) {
         self.files.state.lock().is_space_scarce = is_scarce;
     }
 
-    /// Has all files checked again, after values were removed without [`WithValues::forget`].
+    /// Schedules all files for a usage check. Needed after values were removed without [`ValueStore::release`].
     pub(super) fn reset_usage(&self) {
         self.files.reset_usage();
     }
 
-    /// A file that should be written anew; else, if `also_unknown`, one of which nobody knows how much is used.
+    /// Returns the next file to check or rewrite. With `include_unknown`, files of unknown usage come first.
     pub(super) fn next_due(&self, also_unknown: bool) -> Option<u64> {
         self.files.next_due(also_unknown)
     }
 
-    /// The keys of all versions whose value is in a file, as a read at `number` sees them, each with its bytes; and whether the file should be
-    /// written anew.
+    /// Returns the versions that refer to a file at `seqno`, and whether the file should be rewritten.
     pub(super) fn users(&self, file: u64, number: u64) -> Result<(Users, bool), StoreError> {
         let mut users = Vec::new();
         let (mut all, mut used) = (0, 0);
         for listed in self.files.index(file)? {
             let version = listed.version.to_vec();
             let user_key =
-                keys::parse_history(&version).ok_or_else(|| StoreError::Damaged("a history key".into()))?.key;
+                keys::parse_history(&version).ok_or_else(|| StoreError::Damaged("invalid history key".into()))?.key;
             let bytes = u64::from(listed.bytes);
             all += bytes;
             for key in [keys::current(&user_key), version] {
@@ -265,7 +273,7 @@ impl WithValues {
         Ok((users, is_due))
     }
 
-    /// Notes that no read from `number` on needs a file.
+    /// Records that no read at `seqno` or later needs the file.
     pub(super) fn set_unused(&self, file: u64, number: u64) -> Result<(), StoreError> {
         self.files.set_unused(file, number);
         if failpoint(Failpoint::ValuesEarly) {
@@ -274,7 +282,7 @@ impl WithValues {
         Ok(())
     }
 
-    /// Bytes of the files that go with the next flush, as none of these reads needs them.
+    /// Returns the size of the unreferenced files that none of `readers` needs, which the next flush removes.
     pub(super) fn unused_bytes(&self, readers: &[u64]) -> u64 {
         let state = self.files.state.lock();
         let unused = state.unused.iter();
@@ -283,12 +291,12 @@ impl WithValues {
         bytes.sum()
     }
 
-    /// Removes files that neither the tree on disk, with all batches below `durable`, nor these reads refer to.
+    /// Removes the files that neither the durable tree nor `readers` need. All batches below `durable` must be durable.
     pub(super) fn remove_unused(&self, durable: u64, readers: &[u64]) -> Result<(), StoreError> {
         Ok(self.files.remove_unused(durable, readers)?)
     }
 
-    /// The files that are in use, with their numbers.
+    /// Returns the live files with their numbers.
     pub(super) fn files(&self) -> Vec<(PathBuf, u64)> {
         let path = |number| file::path(&self.files.dir, number);
         let state = self.files.state.lock();
@@ -296,7 +304,8 @@ impl WithValues {
         numbers.map(|number| (path(number), number)).collect()
     }
 
-    /// Links the files into another tree's directory, durably. Those that are about to go, too: the tree on disk may refer to them.
+    /// Durably hard-links the files into another tree's directory. This includes files scheduled for removal, because
+    /// the durable tree may still refer to them.
     pub(super) fn link_into(&self, dir: &Path) -> std::io::Result<()> {
         let (numbers, dir): (Vec<u64>, _) =
             (self.files.state.lock().files.keys().copied().collect(), dir.join("values"));
@@ -313,7 +322,7 @@ impl WithValues {
         sync_dir(&dir)
     }
 
-    /// [`Engine::disk_bytes`]
+    /// Like [`Engine::disk_bytes`], but includes the value files.
     pub(super) fn disk_bytes(&self) -> u64 {
         let state = self.files.state.lock();
         let files = state.files.values().map(|file| file.bytes);

@@ -1,15 +1,15 @@
-//! What the tree has in place of a large value.
+//! The value pointer, which the tree stores instead of a large value.
 
 use mareedb_ipc::wire::Revision;
 
-/// No version begins with these bytes: its first number would have more bits than there are.
+/// The prefix of an encoded pointer. No version starts with these bytes, because its first varint would overflow.
 const MARK: [u8; 10] = [0xff; 10];
 pub(super) const PLACE_BYTES: usize = MARK.len() + 32;
 
-/// Where a value is, as the tree has it in place of the value.
+/// The location of a large value in a value file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Place {
-    /// The version's revision, which tells it from the key's others.
+    /// The version's revision, which distinguishes it from other versions of the key.
     pub(super) revision: Revision,
     pub(crate) file: u64,
     pub(super) offset: u64,
@@ -29,11 +29,11 @@ impl Place {
         out
     }
 
-    /// The place that stands for a value; `None`: it is the value itself.
+    /// Decodes a pointer, or returns `None` if `value` is an inline value.
     pub(super) fn decode(value: &[u8]) -> Option<Place> {
         let place: &[u8; 32] = value.strip_prefix(&MARK)?.try_into().ok()?;
-        let long = |at: usize| u64::from_le_bytes(place[at..at + 8].try_into().expect("eight"));
-        let short = |at: usize| u32::from_le_bytes(place[at..at + 4].try_into().expect("four"));
+        let long = |at: usize| u64::from_le_bytes(place[at..at + 8].try_into().expect("8 bytes"));
+        let short = |at: usize| u32::from_le_bytes(place[at..at + 4].try_into().expect("4 bytes"));
         Some(Place { revision: Revision(long(0)), file: long(8), offset: long(16), bytes: short(24), sum: short(28) })
     }
 }

@@ -19,7 +19,7 @@ fn open(dir: &Path) -> WithValues {
     values
 }
 
-/// A version of a key, as the tree has it.
+/// Returns an encoded version of a key.
 fn version(revision: u64, bytes: usize) -> Bytes {
     let value = Bytes::from(vec![u8::try_from(revision % 251).unwrap(); bytes]);
     let version = Version {
@@ -33,7 +33,7 @@ fn version(revision: u64, bytes: usize) -> Bytes {
     encode(&version).into()
 }
 
-/// Writes the next version of a key, and the one before as its history.
+/// Writes the next version of a key, and moves the previous one to the history.
 fn put(values: &WithValues, key: &[u8], revision: u64, bytes: usize) {
     let number = values.engine().take_number();
     let current = keys::current(key);
@@ -106,7 +106,7 @@ fn values_are_read_while_they_wait_from_files_and_after_a_restart() {
     values.flush(0).unwrap();
     assert_eq!(all(&values), expected);
     drop(values);
-    // What a crash leaves of a file.
+    // Simulate a partial file left by a crash.
     fs::write(dir.path().join("values/new-2"), b"MAREE").unwrap();
     let values = open(dir.path());
     assert_eq!(all(&values), expected);
@@ -163,7 +163,7 @@ fn sm_13_a_file_goes_when_neither_the_disk_nor_a_read_needs_it() {
         values.remove_unused(durable, &[reader]).unwrap();
         assert_eq!(files(), 1, "{durable} {reader}");
     }
-    // It does not see the batch that wrote the file.
+    // This reader predates the batch that wrote the file.
     let before = 1;
     values.remove_unused(after, &[before, after]).unwrap();
     assert_eq!((files(), values.unused_bytes(&[])), (0, 0));
@@ -172,7 +172,7 @@ fn sm_13_a_file_goes_when_neither_the_disk_nor_a_read_needs_it() {
 proptest! {
     #![proptest_config(ProptestConfig { cases: 64, ..ProptestConfig::default() })]
 
-    /// Whatever is flushed in between, and by restarts, each version reads as it was written.
+    /// Every version reads back unchanged across any sequence of flushes and restarts.
     #[test]
     fn versions_come_back(steps in prop::collection::vec((0..KEYS, 0_usize..120, 0..6_u8), 1..40)) {
         let dir = TempDir::new().unwrap();
@@ -205,7 +205,7 @@ proptest! {
     }
 }
 
-/// As every version from level 1 on writes and reads them.
+/// Every release from format level 1 on reads and writes these bytes.
 #[test]
 fn places_and_files_have_the_bytes_that_they_always_had() {
     let dir = TempDir::new().unwrap();

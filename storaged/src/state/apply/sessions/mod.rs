@@ -1,8 +1,9 @@
-//! All sessions and their outcomes, in memory.
+//! The in-memory table of sessions and their outcomes.
 //!
-//! They change with nearly every entry and are soon removed, and would cost the tree more than the data itself: for each request a read
-//! that finds nothing, a version and a removal. They are written to the tree only when that has to be complete: when a memtable ends and
-//! when a snapshot is opened (SM-8). Until then the raft log has them, as everything that is not flushed.
+//! These records are short-lived and change with nearly every entry. In the tree they would cost more than the data
+//! itself: a lookup miss, an insert and a tombstone per request. They are therefore written back only when the tree
+//! must be complete: when a memtable is sealed or a snapshot is opened (SM-8). Until then they are recoverable from the
+//! Raft log, like all unflushed state.
 
 use crate::state::error::StoreError;
 use crate::state::keys;
@@ -14,34 +15,35 @@ use mareedb_ipc::wire::{RandomId, encode};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 
-/// Larger outcomes are written to the tree with their batch, and read there. Tests have both kinds.
+/// Maximum size of an outcome held in memory. Larger ones are written to the tree with their batch and read from there.
+/// Tests use a low limit to cover both cases.
 const OUTCOME_BYTES_MAX: usize = if cfg!(test) { 24 } else { 1 << 10 };
 
-/// Changes for which memory is kept from batch to batch.
+/// Maximum capacity of the undo log that is retained between batches.
 const UNDO_KEPT_MAX: usize = 1 << 10;
 
 /// The sessions of a replica.
 #[derive(Default)]
 pub(crate) struct Sessions {
     sessions: BTreeMap<RandomId, Entry>,
-    /// Keys that were removed here and not yet in the tree.
+    /// Keys that were removed from memory but are still in the tree.
     removed: BTreeSet<Vec<u8>>,
-    /// Empty: the memory of the last batch's changes, for the next one.
+    /// An empty undo log, whose allocation the next batch reuses.
     undo: Vec<Undo>,
 }
 
 #[derive(Default)]
 struct Entry {
-    /// `None`: only outcomes are there.
+    /// The session record, or `None` if only outcomes exist.
     record: Option<Record<Session>>,
-    /// By request number. `None`: the outcome is large.
+    /// Outcomes by request number. The value is `None` for a large outcome.
     outcomes: BTreeMap<u64, Record<Option<Bytes>>>,
 }
 
-/// A value, and what is known of its pair in the tree.
+/// An in-memory value and the status of its pair in the tree.
 struct Record<T> {
     value: T,
-    /// What the pair adds to the digest.
+    /// The pair's contribution to the digest.
     hash: u128,
     tree: InTree,
 }
@@ -54,10 +56,10 @@ enum InTree {
 }
 
 impl Sessions {
-    /// All sessions of a tree.
+    /// Loads all sessions from a tree.
     pub(crate) fn read(pin: &Pin) -> Result<Sessions, StoreError> {
         let mut sessions = Sessions::default();
-        let damaged = || StoreError::Damaged("a session's key".into());
+        let damaged = || StoreError::Damaged("invalid session key".into());
         for pair in pin.range(Bound::Included(b"o".to_vec()), after_prefix(b"o")) {
             let (key, value) = pair?;
             let id = keys::parse_session(&key).ok_or_else(damaged)?;
@@ -68,7 +70,7 @@ impl Sessions {
             let (key, value) = pair?;
             let (id, number) = keys::parse_result(&key).ok_or_else(damaged)?;
             let outcome = Record {
-                // A copy, without the block that it was read from.
+                // Copy the value so that it does not keep its whole block alive.
                 value: (!is_large(&value)).then(|| Bytes::copy_from_slice(&value)),
                 hash: pair_hash(&key, &value),
                 tree: InTree::This,
@@ -79,7 +81,7 @@ impl Sessions {
         Ok(sessions)
     }
 
-    /// What the tree lacks, to be written to it.
+    /// Returns the changes that bring the tree up to date. The caller must write them.
     pub(crate) fn write_back(&mut self) -> Changes {
         let mut changes = Changes::new();
         for key in std::mem::take(&mut self.removed) {
@@ -102,14 +104,15 @@ impl Sessions {
         changes
     }
 
-    /// Notes that a pair is not there any more, or not yet: `before` is what the tree had of it.
+    /// Marks a pair as absent, and schedules its removal if `before` indicates that it is in the tree.
     fn forget(&mut self, key: &[u8], before: InTree) {
         if before != InTree::Nothing {
             self.removed.insert(key.to_vec());
         }
     }
 
-    /// What the tree has of a pair that is about to be there: `before` as far as it was.
+    /// Cancels any pending removal of a pair that is about to be set, and returns its new status. `before` is its
+    /// previous status, if it existed.
     fn recall(&mut self, key: &[u8], before: Option<InTree>) -> InTree {
         let in_tree = before.is_some_and(|tree| tree != InTree::Nothing)
             || (!self.removed.is_empty() && self.removed.remove(key));
@@ -121,15 +124,15 @@ fn is_large(outcome: &[u8]) -> bool {
     outcome.len() > OUTCOME_BYTES_MAX
 }
 
-/// Changes of a batch, which are undone when this is dropped without [`Changing::keep`].
+/// The session changes of a batch. Dropping this without calling [`SessionBatch::commit`] undoes them.
 pub(super) struct Changing<'a> {
     sessions: &'a mut Sessions,
     undo: Vec<Undo>,
-    /// Large outcomes of the batch. Only those that are still there at its end are written.
+    /// The batch's large outcomes. Only those that still exist when it commits are written.
     large: BTreeMap<(RandomId, u64), Bytes>,
 }
 
-/// What was there before a change.
+/// The value before a change.
 enum Undo {
     Session(RandomId, Option<Record<Session>>),
     Outcome(RandomId, u64, Option<Record<Option<Bytes>>>),
@@ -150,7 +153,7 @@ impl<'a> Changing<'a> {
         sessions.filter_map(|(id, entry)| Some((*id, &entry.record.as_ref()?.value)))
     }
 
-    /// The outcome of a request; large ones are read from the tree.
+    /// Returns the outcome of a request. Large outcomes are read from the tree.
     pub(super) fn outcome(&self, id: RandomId, number: u64, tree: &Pin) -> Result<Option<Bytes>, StoreError> {
         let entry = self.sessions.sessions.get(&id);
         let Some(outcome) = entry.and_then(|entry| entry.outcomes.get(&number)) else {
@@ -160,10 +163,10 @@ impl<'a> Changing<'a> {
             return Ok(Some(bytes.clone()));
         }
         let found = tree.get(&keys::result(id, number))?;
-        found.map(Some).ok_or_else(|| StoreError::Damaged("SM-8: a large outcome is not there".into()))
+        found.map(Some).ok_or_else(|| StoreError::Damaged("SM-8: a large outcome is missing".into()))
     }
 
-    /// Changes or removes a session, not its outcomes. Returns what the digest gains.
+    /// Sets or removes a session record without touching its outcomes. Returns the digest delta.
     pub(super) fn set_session(&mut self, id: RandomId, session: Option<Session>) -> u128 {
         let key = keys::session(id);
         let entry = self.sessions.sessions.entry(id).or_default();
@@ -186,7 +189,7 @@ impl<'a> Changing<'a> {
         new.wrapping_sub(old)
     }
 
-    /// Keeps the outcome of a request. Returns what the digest gains.
+    /// Stores the outcome of a request. Returns the digest delta.
     pub(super) fn keep_outcome(&mut self, id: RandomId, number: u64, outcome: &Bytes) -> u128 {
         let key = keys::result(id, number);
         let hash = pair_hash(&key, outcome);
@@ -207,7 +210,7 @@ impl<'a> Changing<'a> {
         hash.wrapping_sub(old)
     }
 
-    /// Removes a session's outcomes from number `from` on, up to but without `to`. Returns what the digest gains.
+    /// Removes a session's outcomes for the request numbers in `[from, to)`. Returns the digest delta.
     pub(super) fn remove_outcomes(&mut self, id: RandomId, from: u64, to: Option<u64>) -> u128 {
         let mut gained = 0u128;
         let range = (Bound::Included(from), to.map_or(Bound::Unbounded, Bound::Excluded));
@@ -233,7 +236,7 @@ impl<'a> Changing<'a> {
         }
     }
 
-    /// Ends the batch. Returns the large outcomes, which must be written to the tree with it.
+    /// Commits the batch. Returns the large outcomes, which must be written to the tree with it.
     pub(super) fn keep(mut self) -> Vec<(Vec<u8>, Option<Bytes>)> {
         self.undo.clear();
         self.undo.shrink_to(UNDO_KEPT_MAX);
@@ -280,7 +283,7 @@ impl Drop for Changing<'_> {
 }
 
 impl Changing<'_> {
-    /// Undoes what a change noted of a pair in the tree. `after`: what was known of the pair that the change left.
+    /// Undoes the effect of a change on the pending removals. `after` is the status of the pair after that change.
     fn restore(&mut self, key: &[u8], is_there: bool, after: Option<InTree>) {
         if is_there {
             self.sessions.removed.remove(key);

@@ -29,7 +29,7 @@ fn step() -> impl Strategy<Value = Step> {
     ]
 }
 
-/// Pairs as the tree would have them.
+/// The pairs that the tree is expected to contain.
 type Model = BTreeMap<Vec<u8>, Bytes>;
 
 fn digest(model: &Model) -> u128 {
@@ -37,7 +37,7 @@ fn digest(model: &Model) -> u128 {
     hashes.fold(0, u128::wrapping_add)
 }
 
-/// Carries out a step on both. Returns what the digest gains.
+/// Applies a step to both the sessions and the model. Returns the digest delta.
 fn change(changing: &mut Changing, model: &mut Model, step: &Step) -> u128 {
     match *step {
         Step::Session { id, used } => {
@@ -72,7 +72,7 @@ fn change(changing: &mut Changing, model: &mut Model, step: &Step) -> u128 {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(100))]
 
-    /// SM-8, DET-1: whatever is changed, undone and written back, the tree has the same pairs in the end, and the digest counts them.
+    /// SM-8, DET-1: after any sequence of changes, rollbacks and write-backs, the tree and the digest match the model.
     #[test]
     fn sessions_are_written_back_as_they_are(steps in prop::collection::vec(step(), 1..60)) {
         let dir = tempfile::tempdir().unwrap();

@@ -1,4 +1,5 @@
-//! Carries out transactions: comparisons, then operations in order, each of which sees those before, all at one revision.
+//! Executes transactions. Comparisons run first, then the operations in order at a single revision. Each operation sees
+//! the effects of the earlier ones.
 
 mod ranges;
 pub(crate) mod validation;
@@ -16,19 +17,20 @@ use mareedb_ipc::wire::lasting::command::{
 use mareedb_ipc::world::{Failpoint, failpoint};
 use validation::OPERATIONS_MAX;
 
-/// Bytes of a transaction's outcome: one largest value of the default settings, and its keys. An outcome is kept, sent over the rings, and
-/// is a pair of a snapshot.
+/// Maximum size of a transaction's outcome: enough for the largest value under the default settings, plus keys.
+/// Outcomes are stored, sent over the rings and included in snapshots.
 const RESULT_BYTES_MAX: usize = bounds::OUTCOME_BYTES_MAX;
-/// Bytes of the result of a put or delete.
+/// Encoded size of the result of a put or delete.
 const WRITE_RESULT_BYTES: usize = 2;
-// Hence the outcome of a branch that only puts and deletes is never too large, and the branch is never rolled back.
+// This guarantees that a branch with only puts and deletes never exceeds the outcome limit, so it is never rolled back.
 const _: () = assert!(OPERATIONS_MAX * WRITE_RESULT_BYTES <= RESULT_BYTES_MAX);
-/// The most bytes that an item takes besides its key and value: three revisions and versions, two lengths.
+/// Maximum overhead of an item beyond its key and value: two revisions, a version and two lengths.
 const ITEM_EXTRA_BYTES: usize = 48;
 
-/// Why an operation is not carried out.
+/// The reason why an operation was aborted.
 pub(super) enum Stop {
-    /// The transaction has this outcome, and no effect. An operation that is alone in its transaction has changed nothing by then.
+    /// The transaction is rejected with this outcome and has no effect. An operation that must be alone in its
+    /// transaction returns this before it changes anything.
     Refused(Outcome),
     Failed(StoreError),
 }
@@ -51,7 +53,8 @@ pub(super) fn transact(
     txn: &Txn,
     context: &ApplyContext,
 ) -> Result<Outcome, StoreError> {
-    // PART-1. After a split the keys show whether a transaction belongs here; an operation about the whole group has only the epoch.
+    // PART-1: after a split, the keys determine whether a transaction belongs here. A group-wide operation has no keys,
+    // so its epoch is checked instead.
     let partition = &batch.state.partition;
     let needs_epoch = partition.range.is_none() || txn.ops().any(|op| op.keys().is_none());
     if (needs_epoch && epoch != context.range.epoch && !failpoint(Failpoint::EpochIgnored))
@@ -81,8 +84,8 @@ pub(super) fn transact(
     if !within_quota(batch, ops, context.rules.quota_bytes)? {
         return Ok(Outcome::QuotaExceeded);
     }
-    // TXN-1: from here on all operations take effect, at one revision, or none. Plain puts and deletions cannot be refused, and an operation
-    // about the group is alone: then there is nothing to roll back.
+    // TXN-1: either all operations take effect at one revision, or none do. No savepoint is needed for plain puts and
+    // deletes, which cannot be rejected, or for a group-wide operation, which is always alone.
     let may_stop = |op: &Op| !matches!(op, Op::Put { .. } | Op::Delete { .. }) && op.keys().is_some();
     let has_savepoint = ops.iter().any(may_stop);
     if has_savepoint {
@@ -92,7 +95,7 @@ pub(super) fn transact(
         Ok(results) => {
             batch.release_savepoint();
             batch.keep_written();
-            // A restore moves it.
+            // A restore may have advanced the clock.
             let revision = batch.state.clock;
             Ok(Outcome::Done(TxnResult { succeeded, revision, results }))
         }
@@ -126,8 +129,8 @@ fn run_all(batch: &mut Batch, ops: &[Op], context: &ApplyContext) -> Result<Vec<
     Ok(results)
 }
 
-/// Whether the operations leave the data within the quota, or do not make it larger. Counts bytes of keys and values, which are the same
-/// on all replicas, not bytes on disk.
+/// Returns whether the operations keep the data within the quota, or at least do not grow it. The quota counts the size
+/// of keys and values, which is equal on all replicas, rather than disk usage.
 fn within_quota(batch: &Batch, ops: &[Op], quota: u64) -> Result<bool, StoreError> {
     if quota == 0 {
         return Ok(true);
@@ -172,7 +175,7 @@ fn is_true(batch: &Batch, compare: &Compare) -> Result<bool, StoreError> {
     })
 }
 
-/// `later`: the operations that follow it.
+/// Executes one operation. `later` holds the operations that follow it in the transaction.
 fn run_op(batch: &mut Batch, op: &Op, later: &[Op], context: &ApplyContext) -> Result<OpResult, Stop> {
     Ok(match op {
         Op::Put { key, value } => {
@@ -191,7 +194,7 @@ fn run_op(batch: &mut Batch, op: &Op, later: &[Op], context: &ApplyContext) -> R
         Op::Count { start, end } => ranges::count(batch, start, end)?,
         Op::DeleteRange { start, end, in_parts } => {
             match context.range.clip(start, end).filter(|(_, own)| own != end) {
-                // It goes on in the next partition.
+                // The range continues in the next partition.
                 Some((_, border)) => match ranges::delete(batch, start, &border, *in_parts, later)? {
                     OpResult::DeleteRange { deleted, next } => {
                         OpResult::DeleteRange { deleted, next: next.or(Some(border)) }
@@ -224,7 +227,7 @@ fn result_bytes(result: &OpResult) -> usize {
         OpResult::Count { .. } => 16,
         OpResult::DeleteRange { next, .. } => key(next),
         OpResult::Take { item: taken, moved_to } => key(moved_to) + taken.as_ref().map_or(0, item),
-        // Each is alone, and far below the limit.
+        // Each of these is the only result of its transaction, and is far below the limit.
         OpResult::Done | OpResult::Renew { .. } | OpResult::End { .. } | OpResult::Restore { .. } => 0,
     }
 }

@@ -1,4 +1,4 @@
-//! The reads of a transaction, and its operations on ranges.
+//! Reads and range operations within a transaction.
 
 use super::Stop;
 use super::validation::{self, WRITTEN_TWICE};
@@ -16,13 +16,13 @@ use mareedb_ipc::wire::lasting::expiry::OnExpiry;
 use std::collections::BTreeSet;
 use std::ops::Bound;
 
-/// Bytes after which the result of a range is cut.
+/// Size after which a range result is truncated.
 const RANGE_BYTES_MAX: usize = 1 << 20;
-/// Keys that the operations of one entry count or sort: all other writes wait meanwhile.
+/// Maximum number of keys that one entry counts or sorts. The scan blocks all other writes.
 const SCAN_KEYS_MAX: usize = 100_000;
-/// Bytes of those keys with their values.
+/// Maximum size of the keys and values that one entry counts or sorts.
 const SCAN_BYTES_MAX: usize = 64 << 20;
-/// Keys of a range that are listed before they are deleted.
+/// Number of keys that a range delete fetches at a time.
 const DELETE_AT_ONCE: usize = 64;
 
 /// Visits user keys with their encoded versions, until `visit` returns `false`.
@@ -36,7 +36,7 @@ fn scan(
     batch.scan(keys::current(start), to, |key, raw| visit(&key[1..], raw))
 }
 
-/// Visits all keys of a range, unless they are too many.
+/// Visits all keys of a range, or rejects the transaction if it exceeds the scan limits.
 fn scan_whole(
     batch: &mut Batch,
     start: &[u8],
@@ -76,7 +76,7 @@ pub(super) fn range(batch: &Batch, start: &[u8], end: &[u8], limit: u32) -> Resu
     scan(batch, start, end, |key, raw| {
         more = items.len() == limit as usize || bytes > RANGE_BYTES_MAX;
         if !more {
-            // As in the tree, with the keyspace.
+            // Count the size as stored in the tree, including the keyspace byte.
             bytes += 1 + key.len() + raw.len();
             items.extend(item(batch, key, Version::decode(&raw)?)?);
         }
@@ -111,7 +111,8 @@ pub(super) fn count(batch: &mut Batch, start: &[u8], end: &[u8]) -> Result<OpRes
     Ok(OpResult::Count { count })
 }
 
-/// Deletes a range. A key that one of the `later` operations writes is left to that one: so a transaction can replace all keys of a prefix.
+/// Deletes a range. Keys written by one of the `later` operations are skipped, so that a transaction can replace all
+/// keys of a prefix.
 pub(super) fn delete(
     batch: &mut Batch,
     start: &Bytes,
@@ -153,7 +154,7 @@ pub(super) fn delete(
 }
 
 pub(super) fn take(batch: &mut Batch, take: &Take, context: &ApplyContext) -> Result<OpResult, Stop> {
-    // A lease that has ended is told also when there is nothing to take.
+    // An expired lease is reported even if there is nothing to take.
     let life = take.to.as_ref().and_then(|to| to.life);
     let expiry = life.map(|life| expiry::begin(batch, life, None, context));
     let mut expiry = expiry.transpose()?;

@@ -1,7 +1,9 @@
-//! What makes a transaction invalid, whatever the state.
+//! Stateless validation of transactions.
 //!
-//! These are limits that no setting can pass. Gateways enforce the configured ones: if they were checked here, nodes that are restarted one by one
-//! with a raised limit would disagree about an entry in the meantime (DET-1).
+//! These are hard limits that no setting can exceed. Gateways enforce the configured limits. If those were checked
+//! here, replicas would disagree about an entry during a rolling restart that raises a limit (DET-1).
+//!
+//! The messages are stored in outcomes, so all replicas must produce exactly the same text.
 
 use crate::state::keys::KEY_BYTES_MAX;
 use mareedb_config::bounds::{ON_EXPIRY_BYTES_MAX, TTL_MS_MAX, TTL_MS_MIN, USER_BYTES_MAX, VALUE_BYTES_MAX};
@@ -9,9 +11,9 @@ use mareedb_ipc::wire::lasting::command::{CompareTarget, Op, Txn};
 use mareedb_ipc::wire::lasting::expiry::{Life, OnExpiry};
 use std::collections::BTreeSet;
 
-/// Bytes of all keys and values of a transaction.
+/// Maximum total size of a transaction's keys and values.
 const TXN_BYTES_MAX: usize = 16 << 20;
-/// Comparisons, operations of a branch, and leases of a renewal.
+/// Maximum number of comparisons, of operations per branch, and of leases per renewal.
 pub(super) const OPERATIONS_MAX: usize = 4096;
 pub(crate) const WRITTEN_TWICE: &str = "a key is written twice";
 
@@ -61,7 +63,7 @@ fn invalid_op(op: &Op) -> Option<String> {
     }
 }
 
-/// Why a transaction is invalid.
+/// Returns the reason why a transaction is invalid, if any.
 pub(super) fn invalid_reason(txn: &Txn) -> Option<String> {
     let counts = [txn.compare.len(), txn.success.len(), txn.failure.len()];
     if let Some(count) = counts.iter().find(|count| **count > OPERATIONS_MAX) {

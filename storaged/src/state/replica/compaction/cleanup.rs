@@ -1,7 +1,8 @@
-//! Releases the disk space of deleted and overwritten versions that ordinary merges, which follow the writes, do not reach.
+//! Reclaims the disk space of deleted and overwritten versions that ordinary, write-driven compactions do not reach.
 //!
-//! A replica counts the bytes that it supersedes. A cleanup starts when those that have left the history are a substantial part of its files.
-//! A small tree is merged as a whole. A large one is evacuated table by table, so that each step needs little time and free space.
+//! A replica counts the bytes that it supersedes. A cleanup starts when those that have expired from the history make
+//! up a substantial part of its files. A small tree is compacted whole. A large one is evacuated table by table, so
+//! that each step needs little time and free space.
 
 use super::Pressure;
 use crate::state::error::StoreError;
@@ -11,53 +12,56 @@ use mareedb_ipc::world::{is_simulated, now};
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
-/// A cleanup is due when this many bytes are superseded, and this part of the files. Each may be there twice: as it was written, and in the
-/// history.
+/// A cleanup is due when the superseded data reaches both this size and `1 / DUE_DIVISOR` of the files. Each version
+/// may be on disk twice: as originally written, and in the history.
 const DUE_BYTES_MIN: u64 = 2 << 20;
 const DUE_DIVISOR: u64 = 8;
-/// After a split, even a small tree is cleaned up if it has so many dead bytes.
+/// Dead bytes above which even a small tree is cleaned up after a split.
 const SWEPT_BYTES_MIN: u64 = 32 << 10;
-/// Marks for the bytes that make a cleanup due.
+/// Number of marks into which the cleanup threshold is divided.
 const MARKS: u64 = 4;
-/// The pause after a cleanup is so many times the duration of its merges, up to a limit.
+/// The pause after a cleanup is this multiple of its compaction time, up to [`PAUSE_MAX`].
 const PAUSE_FACTOR: u32 = 10;
 const PAUSE_MAX: Duration = Duration::from_secs(60);
-/// The additional pause after a cleanup that found no space on the disk.
+/// The additional pause after a cleanup that ran out of disk space.
 const NO_SPACE_PAUSE: Duration = Duration::from_secs(10);
-/// The most table bytes that are merged as a whole. No other merge runs meanwhile, and writes wait when too many flushes do.
+/// Maximum size of a tree that is compacted whole. A full compaction blocks all others, and writes stall if too many
+/// flushes queue up.
 const MERGE_ALL_BYTES_MAX: u64 = 1 << 30;
-/// A cleanup starts only after writes have stayed below this rate for this time. Under more load, ordinary merges do the work.
+/// A cleanup starts only after writes have stayed below this rate for [`QUIET_TIME`]. Under more load, ordinary
+/// compactions do the work.
 const QUIET_BYTES_PER_SECOND: u64 = 8 << 20;
 const QUIET_TIME: Duration = Duration::from_secs(2);
 
-/// What a replica has superseded since its last cleanup.
+/// Tracks the data that a replica has superseded since its last cleanup.
 #[derive(Debug, Default)]
 pub(crate) struct Cleanup {
-    /// Bytes since the last mark, and the revision by which they were superseded.
+    /// Bytes superseded since the last mark, up to revision `unmarked_at`.
     unmarked: u64,
     unmarked_at: Revision,
-    /// Bytes that were superseded up to a revision, and after the mark before.
+    /// Revisions, each with the bytes superseded since the previous mark.
     marks: VecDeque<(Revision, u64)>,
-    /// Bytes in the history of retained prefixes, and the revision by which they were superseded.
+    /// Bytes in the history of retained prefixes, superseded up to revision `retained_at`.
     retained: u64,
     retained_at: Revision,
-    /// Bytes that have left the history.
+    /// Bytes that have expired from the history.
     expired: u64,
-    /// Whether a cleanup is to start regardless of these counts.
+    /// Whether to start a cleanup regardless of the counters.
     is_requested: bool,
     /// Whether the disk is so full that puts are rejected.
     is_urgent: bool,
-    /// Whether the last cleanup found no space on the disk.
+    /// Whether the last cleanup ran out of disk space.
     lacks_space: bool,
     /// The tables that the running cleanup has yet to check, with the next one last.
     unchecked: Vec<u64>,
-    /// Since when writes are watched, with the bytes that were written until then.
+    /// The start of the current write rate measurement, and the bytes written before it.
     watched: Option<(Instant, u64)>,
     paused_until: Option<Instant>,
 }
 
 impl Cleanup {
-    /// The counts are lost with the process, so they start with what the files have beyond the data and its usual overhead.
+    /// Creates the tracker. The counters are not persisted, so they start from the disk usage that exceeds the data and
+    /// its usual overhead.
     pub(crate) fn new(disk_bytes: u64, data_bytes: u64, newest: Revision) -> Cleanup {
         let (mut cleanup, excess) = (Cleanup::default(), disk_bytes.saturating_sub(data_bytes + data_bytes / 2));
         cleanup.add(excess, excess, newest);
@@ -72,7 +76,7 @@ impl Cleanup {
         }
     }
 
-    /// Counts bytes that have left the history of a retained prefix.
+    /// Counts bytes that have expired from the history of a retained prefix.
     pub(super) fn release_retained(&mut self, bytes: u64) {
         self.retained = self.retained.saturating_sub(bytes);
         self.expired += bytes;
@@ -82,7 +86,7 @@ impl Cleanup {
         if self.is_urgent { DUE_BYTES_MIN } else { DUE_BYTES_MIN.max(disk_bytes / DUE_DIVISOR) }
     }
 
-    /// Versions that were superseded before `horizon` have left the history.
+    /// Counts the versions superseded before `horizon` as expired.
     fn advance(&mut self, horizon: Revision, disk_bytes: u64) {
         if self.unmarked >= self.due_bytes(disk_bytes) / MARKS {
             self.marks.push_back((self.unmarked_at, std::mem::take(&mut self.unmarked)));
@@ -97,7 +101,8 @@ impl Cleanup {
         self.marks.iter().map(|(_, bytes)| bytes).sum()
     }
 
-    /// Whether a cleanup will be due when the history has moved on. `oldest_retained` is the oldest revision of any retained prefix.
+    /// Returns whether a cleanup will be due once more history expires. `oldest_retained` is the oldest revision of any
+    /// retained prefix.
     fn awaits_history(&self, disk_bytes: u64, oldest_retained: Option<Revision>) -> bool {
         let is_retained = oldest_retained.is_some_and(|oldest| oldest <= self.retained_at);
         let waiting = self.marked() + if is_retained { self.retained } else { 0 };
@@ -107,7 +112,7 @@ impl Cleanup {
     /// Whether a nearly full disk will get space back without further deletes.
     pub(crate) fn is_pending(&self, disk_bytes: u64) -> bool {
         let expired = if self.lacks_space { 0 } else { self.expired };
-        // Deletes wait while this holds, so it counts only what does lead to a cleanup.
+        // Deletes wait while this is true, so count only bytes that will actually trigger a cleanup.
         let due_bytes = self.due_bytes(disk_bytes);
         let unmarked = if self.unmarked >= due_bytes / MARKS { self.unmarked } else { 0 };
         unmarked + self.marked() + expired >= due_bytes || !self.lacks_space && !self.unchecked.is_empty()
@@ -118,7 +123,7 @@ impl Cleanup {
         self.lacks_space
     }
 
-    /// Whether few bytes were written for long enough. `written` only grows.
+    /// Returns whether the write rate has been low for long enough. `written` must be monotonic.
     fn is_quiet(&mut self, now: Instant, written: u64) -> bool {
         let (since, before) = *self.watched.get_or_insert((now, written));
         let passed = now.saturating_duration_since(since);
@@ -136,7 +141,7 @@ impl Cleanup {
 }
 
 impl Replica {
-    /// Whether time has to be logged so that disk space comes back: the history moves on only with entries.
+    /// Returns whether time must be logged to reclaim disk space. History expires only when entries are applied.
     pub(crate) fn awaits_history(&self) -> bool {
         let oldest_retained = self.with_state(|state| state.extension.retained.iter().map(|it| it.oldest).min());
         if oldest_retained.is_none() && self.cleanup.lock().marks.is_empty() {
@@ -157,7 +162,7 @@ impl Replica {
             is_mostly_dead || excess >= cleanup.due_bytes(disk_bytes) || cfg!(test) || is_simulated();
     }
 
-    /// Takes the next step of a cleanup, if one is due. Returns whether there may be more to do. Blocks for the disk.
+    /// Runs the next cleanup step, if one is due. Returns whether there may be more work. Blocks on disk I/O.
     pub(crate) fn clean_up(&self, pressure: Pressure) -> Result<bool, StoreError> {
         let (horizon, disk_bytes) = (self.collected.lock().horizon().revision, self.disk_bytes());
         let mut cleanup = self.cleanup.lock();
@@ -187,10 +192,10 @@ impl Replica {
         Ok(true)
     }
 
-    /// Merges the whole tree if it is small and the disk has space. Otherwise it starts a pass over the tables.
+    /// Compacts the whole tree if it is small and the disk has space. Otherwise starts a pass over the tables.
     fn start_cleanup(&self) -> Result<bool, StoreError> {
         let (tree, started) = (self.tree(), now());
-        // Merges see neither the deletions nor the horizon before a flush.
+        // Compaction sees the deletions and the new horizon only after a flush.
         self.flush_for_cleanup().inspect_err(|_| self.cleanup.lock().lacks_space = true)?;
         let was_requested = std::mem::take(&mut self.cleanup.lock().is_requested);
         let is_small = || tree.table_bytes() <= MERGE_ALL_BYTES_MAX;

@@ -1,7 +1,8 @@
-//! Gives back the room of large values that were forgotten.
+//! Reclaims the disk space of large values that are no longer referenced.
 //!
-//! A file that no version refers to goes with the next flush (SM-13). Of one that is less than half used the rest is written anew; so
-//! are the oldest of many small ones, into one. After a start nobody knows how much of a file is used: so one after the other is looked at.
+//! An unreferenced value file is removed with the next flush (SM-13). If less than half of a file is in use, its live
+//! values are rewritten. If there are many small files, the oldest are combined. Usage is unknown after a restart, so
+//! the files are then checked one at a time.
 
 use super::Pressure;
 use crate::state::error::StoreError;
@@ -9,15 +10,15 @@ use crate::state::replica::Replica;
 use crate::state::tree::Changes;
 use crate::state::values::Users;
 
-/// So many files are looked at in a row.
+/// Maximum number of files checked per call.
 const AT_ONCE: usize = 8;
-/// Values are written anew in parts of so many bytes, between which other batches are written.
+/// Size of the chunks in which values are rewritten. Other batches can be written between chunks.
 const PART_BYTES: u64 = 1 << 20;
-/// With so many bytes in files that are to go, or written anew, the tree is flushed.
+/// Size of unused files or rewritten values that triggers a flush.
 const FLUSH_BYTES: u64 = 16 << 20;
 
 impl Replica {
-    /// Looks at some of the files that are due. Returns whether there may be more. Blocks for the disk.
+    /// Checks some of the value files that are due. Returns whether there may be more. Blocks on disk I/O.
     pub(crate) fn reclaim(&self, pressure: Pressure) -> Result<bool, StoreError> {
         let (values, mut has_more) = (self.tree().values(), true);
         values.set_space_scarce(pressure >= Pressure::Scarce);
@@ -47,11 +48,11 @@ impl Replica {
         Ok(has_more)
     }
 
-    /// Writes the values that are still used, which puts them into a new file.
+    /// Rewrites the live values of a file, which moves them into a new file.
     fn write_anew(&self, file: u64, users: &Users) -> Result<(), StoreError> {
         let mut rest = &users[..];
         while !rest.is_empty() {
-            // On a full disk this fails, and no more is brought into memory.
+            // On a full disk the flush fails, which stops more values from being loaded into memory.
             if self.unflushed() >= FLUSH_BYTES {
                 self.flush()?;
             }
@@ -72,7 +73,7 @@ impl Replica {
             if writer.replaced {
                 return Ok(());
             }
-            // Those that were changed meanwhile are not in this file any more.
+            // Skip keys that were modified concurrently and no longer point to this file.
             let now = self.tree().pin();
             let mut kept = Changes::new();
             for (key, value) in changes {

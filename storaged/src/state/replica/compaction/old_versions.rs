@@ -1,8 +1,9 @@
-//! Collects superseded versions when no read can ask for them any more (SM-6).
+//! Garbage-collects superseded versions that are no longer readable (SM-6).
 //!
-//! Merges drop most of them ([`crate::state::engine::compaction_horizon`]). Those that are large or from level 0 have a garbage pair each, by which they are removed
-//! here. Such a version does not say when it ended: only a newer one shows that, or a deletion. So merges may drop only what was superseded
-//! before all that is removed here and on disk. After a crash the log is applied anew from there on, with the horizon from there.
+//! Compaction drops most of them ([`crate::state::engine::compaction_horizon`]). Versions that are large or from format
+//! level 0 each have a garbage pair, and are removed here. Such a version does not record when it was superseded; only
+//! a newer version or a deletion hides it. The compaction horizon may therefore advance only as far as these removals
+//! have been flushed. After a crash, the log is replayed from that flush, with the horizon of that point.
 
 use crate::state::engine::compaction_horizon::Horizon;
 use crate::state::error::StoreError;
@@ -14,22 +15,22 @@ use mareedb_ipc::world::{Failpoint, failpoint};
 use std::collections::VecDeque;
 use std::ops::Bound;
 
-/// About how many superseded versions one round of collection removes.
+/// Approximate number of superseded versions removed per round.
 const COLLECT_AT_ONCE: usize = 4096;
-/// With so many bytes in files that could be dropped if the horizon were on disk, the tree is flushed.
+/// A flush is triggered when making the horizon durable would allow this many bytes of files to be dropped.
 const FLUSH_BYTES: u64 = 16 << 20;
 
-/// How far superseded versions are collected.
+/// The progress of garbage collection.
 #[derive(Default)]
 pub(crate) struct Collected {
-    /// Those superseded before this revision are removed, or merges may drop them.
+    /// Versions superseded before this revision have been removed, or may be dropped by compaction.
     upto: Revision,
-    /// Some revisions, ascending, each with a number: batches below it have no later revision.
+    /// Ascending pairs of revision and sequence number. Batches below the sequence number contain no later revision.
     marks: VecDeque<(Revision, u64)>,
 }
 
 impl Collected {
-    /// What merges may drop once all that is written now is on disk.
+    /// Returns the compaction horizon that applies once all writes so far are durable.
     pub(crate) fn horizon(&self) -> Horizon {
         let passed = self.marks.iter().rev().find(|(at, _)| *at < self.upto);
         Horizon { revision: self.upto, number: passed.map_or(0, |(_, number)| *number) }
@@ -43,7 +44,7 @@ impl Collected {
     }
 }
 
-/// What is to be removed with a superseded version.
+/// The garbage pair of a superseded version, which is removed together with it.
 pub(crate) struct Garbage {
     key: Vec<u8>,
     /// Whether the version is large.
@@ -51,7 +52,7 @@ pub(crate) struct Garbage {
 }
 
 impl Replica {
-    /// Removes versions that can be read no more, and lets merges drop the others.
+    /// Removes the expired versions that have a garbage pair, and lets compaction drop the others.
     pub(crate) fn collect(&self) -> Result<(), StoreError> {
         let _one = self.collecting.lock();
         let (oldest, newest, pin) = self.readable();
@@ -78,10 +79,11 @@ impl Replica {
         Ok(())
     }
 
-    /// Removes versions that were superseded in `[from, horizon)` and have a garbage pair, not all if there are many. Returns up to which
-    /// revision; `None`: a snapshot has replaced the tree.
+    /// Removes one round of versions that were superseded in `[from, horizon)` and have a garbage pair. Returns the
+    /// revision reached, or `None` if a snapshot has replaced the tree.
     fn remove_garbage(&self, from: Revision, horizon: Revision) -> Result<Option<Revision>, StoreError> {
-        // Searched without the writer's lock: only a restore that replaces an abandoned one changes what lies before the horizon.
+        // Scan without the writer lock. Only a restore that replaces an abandoned one modifies history before the
+        // horizon.
         let is_abandoned = || self.with_state(|state| state.partition.has_abandoned_restore);
         let was_abandoned = is_abandoned();
         let pin = self.tree().pin();
@@ -89,7 +91,7 @@ impl Replica {
         let mut changes = Changes::new();
         let mut forgotten = Vec::new();
         for Garbage { key, is_large } in old {
-            let (_, history) = keys::parse_garbage(&key).ok_or_else(|| StoreError::Damaged("a garbage key".into()))?;
+            let (_, history) = keys::parse_garbage(&key).ok_or_else(|| StoreError::Damaged("invalid garbage key".into()))?;
             if is_large {
                 forgotten.extend(pin.place_of(history)?);
             }
@@ -113,7 +115,7 @@ impl Replica {
     }
 }
 
-/// The garbage of versions superseded in `[from, horizon)`, not all if there is much, and up to which revision.
+/// Returns one round of garbage pairs for versions superseded in `[from, horizon)`, and the revision reached.
 pub(crate) fn garbage(pin: &Pin, from: Revision, horizon: Revision) -> Result<(Vec<Garbage>, Revision), StoreError> {
     let mut found = Vec::new();
     let mut last = None;
@@ -121,9 +123,9 @@ pub(crate) fn garbage(pin: &Pin, from: Revision, horizon: Revision) -> Result<(V
     let end = Bound::Excluded(keys::garbage(horizon, b""));
     for pair in pin.range(start, end) {
         let (key, value) = pair?;
-        let (revision, _) = keys::parse_garbage(&key).ok_or_else(|| StoreError::Damaged("a garbage key".into()))?;
-        // Cut between revisions only: a deletion and the version that it ended must be removed together, or the version would be seen
-        // again (SM-6).
+        let (revision, _) = keys::parse_garbage(&key).ok_or_else(|| StoreError::Damaged("invalid garbage key".into()))?;
+        // Stop only between revisions. A deletion must be removed together with the version that it hides, or that
+        // version would reappear (SM-6).
         if found.len() >= COLLECT_AT_ONCE && last != Some(revision) {
             return Ok((found, revision));
         }

@@ -10,33 +10,34 @@ use mareedb_ipc::wire::Revision;
 use std::collections::BTreeMap;
 use std::ops::Bound;
 
-/// Changes that are removed in one batch.
+/// Maximum number of changes removed per batch.
 const COLLECT_AT_ONCE: usize = 4096;
 
-/// How far the changes of retained prefixes are removed: stepping over removed pairs takes time.
+/// The progress of garbage collection for retained prefixes. It avoids slow rescans of tombstones.
 #[derive(Default)]
 pub(crate) struct Collected {
-    /// By id, the revision before which they are.
+    /// For each prefix id, the revision before which all changes have been removed.
     upto: BTreeMap<Revision, Revision>,
-    /// Whether those of prefixes that are retained no more are, while `upto` has the others.
+    /// Whether the changes of prefixes that are no longer retained have been removed. Valid only while `upto` lists
+    /// exactly the retained prefixes.
     is_swept: bool,
 }
 
 impl Replica {
-    /// Removes the changes and versions of retained prefixes that can be read no more.
+    /// Removes the changes and versions of retained prefixes that are no longer readable.
     pub(crate) fn collect_retained(&self) -> Result<(), StoreError> {
         let mut collected = self.collected_retained.lock();
         let (newest, all) = self.with_state(|state| (state.clock, state.extension.retained.clone()));
         let first_of = |id: Revision| keys::retained_change(id, Revision(0), b"");
         collected.is_swept &= collected.upto.keys().eq(all.iter().map(|it| &it.id));
         if !collected.is_swept {
-            // A prefix that is added meanwhile has a later id than `newest`.
+            // A concurrently added prefix has an id above `newest`.
             let begins = [Revision(0)].into_iter().chain(all.iter().map(|it| it.id.next()));
             let ends = all.iter().map(|it| it.id).chain([Revision(newest.0.saturating_add(1))]);
             for (begin, end) in begins.zip(ends) {
                 self.remove_changes(first_of(begin), &first_of(end))?;
             }
-            // One that has come and gone since is found after the next change, or start.
+            // A prefix that is added and removed between two calls is swept after the next prefix change or restart.
             collected.is_swept = true;
             collected.upto.retain(|id, _| all.iter().any(|it| it.id == *id));
         }
@@ -63,7 +64,7 @@ impl Replica {
                     break;
                 }
                 let (revision, key) = keys::parse_retained_change(&pair)
-                    .ok_or_else(|| StoreError::Damaged("a key of a change".into()))?;
+                    .ok_or_else(|| StoreError::Damaged("invalid change key".into()))?;
                 if let (_, Some(before), _) = records::read::<RetainedChange<'_>>(&change)? {
                     let version = Past::Retained.key(keys::superseded(key, before, revision));
                     bytes += pin.get(&version)?.map_or(0, |value| version.len() + value.len());

@@ -1,8 +1,10 @@
-//! Sends and receives snapshots. A received one is a tree of its own, which one manifest record makes the replica's (SM-7): a crash before
-//! that record leaves the old state, and a directory that the next start removes.
+//! Sends and receives snapshots.
 //!
-//! Received snapshots are checked: order and range of keys, valid records, and, with the last chunk, the digest, bytes, counts and chain that
-//! the state record names.
+//! A snapshot is received into a separate tree, which a single manifest update then assigns to the replica (SM-7). A
+//! crash before that update leaves the old state, and a directory that the next start removes.
+//!
+//! Each chunk is checked for key order, key range and valid records. After the last chunk, the digest, size, counts and
+//! chain are verified against the state record.
 
 pub(super) mod rebuild;
 mod received;
@@ -29,13 +31,14 @@ use std::ops::Bound;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-/// The fewest received bytes that are written as a file.
+/// Minimum amount of received data that triggers a flush.
 const FLUSH_BYTES_MIN: u64 = 8 << 20;
-/// The most in memory; the engine may hold as many that are in a file since.
+/// Maximum amount of received data buffered in memory. The engine may hold the same amount of already flushed data.
 const FLUSH_BYTES_MAX: u64 = 64 << 20;
-/// In between such a part of what was received: for each new file the engine compares all of them.
+/// Between the two limits, the flush threshold is `1 / FLUSH_DIVISOR` of the bytes received. This limits the number of
+/// files, all of which the engine compares whenever it adds one.
 const FLUSH_DIVISOR: u64 = 64;
-/// A snapshot that is not used for so long is closed: its consensusd has ended.
+/// Idle time after which a snapshot is closed, on the assumption that its consensusd has exited.
 pub(super) const IDLE_MAX: Duration = Duration::from_secs(600);
 
 /// An open snapshot.
@@ -43,21 +46,21 @@ pub(super) struct OpenSnapshot {
     pub(super) state: Arc<Held>,
     /// Set for a sealed snapshot.
     hashing: Option<Mutex<Hashing>>,
-    /// Whose state it is.
+    /// The replica that the snapshot was taken from.
     pub(super) replica: Arc<Replica>,
-    /// Its state record.
+    /// The snapshot's state record.
     pub(super) record: StateRecord,
     pub(super) last_used: Mutex<Instant>,
 }
 
-/// Why a snapshot is received. One for each purpose may be under way.
+/// The reason for receiving a snapshot. A group can have one transfer in progress per purpose.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Purpose {
-    /// The leader sends it, since the log cannot bring the replica up to date.
+    /// The leader sends a snapshot because the log cannot bring the replica up to date.
     CatchUp,
     /// The replica is in quarantine.
     Rebuild,
-    /// In BFT mode, for either reason.
+    /// A catch-up or rebuild in BFT mode.
     Sealed,
 }
 
@@ -77,27 +80,28 @@ pub(super) struct IncomingSnapshot {
     /// Whether the last chunk was received.
     complete: bool,
     bytes: u64,
-    /// How many of the received bytes are in no file yet.
+    /// Bytes received but not yet flushed.
     unflushed_bytes: u64,
     last_used: Instant,
 }
 
-/// With so many unflushed bytes a file is written.
+/// Returns the number of unflushed bytes that triggers a flush.
 fn flush_threshold(received: u64) -> u64 {
     (received / FLUSH_DIVISOR).clamp(FLUSH_BYTES_MIN, FLUSH_BYTES_MAX)
 }
 
 impl IncomingSnapshot {
-    /// Adds the next chunk. Of a repeated one only what failed before is tried again.
+    /// Adds the next chunk. For a duplicate chunk, only the steps that failed before are retried.
     ///
-    /// The last chunk fails if the snapshot is invalid or the disk full: a failed installation would end the group.
+    /// An invalid snapshot or a full disk is reported with the last chunk, because a failure during installation would
+    /// stop the group.
     fn add_chunk(&mut self, number: u64, chunk: &SnapshotChunk) -> Result<(), StoreError> {
         self.last_used = now();
         if number > self.next_chunk {
-            return Err(StoreError::Refused(format!("chunk {number} came, chunk {} is due", self.next_chunk)));
+            return Err(StoreError::Refused(format!("received chunk {number}, but expected chunk {}", self.next_chunk)));
         }
         if number == self.next_chunk {
-            // If an earlier flush had no room, the rest may not pile up in memory.
+            // If an earlier flush ran out of space, further chunks must not pile up in memory.
             self.flush_due()?;
             self.add_pairs(chunk)?;
         }
@@ -126,7 +130,8 @@ impl IncomingSnapshot {
             let counted = totals.add(key, value, &self.range);
             counted.map_err(|what| invalid_snapshot(&what))?;
             last_key = key.to_vec();
-            // Which versions are large is not told: each is looked at when it is collected.
+            // A snapshot does not indicate which versions are large, so each one is checked when it is
+            // garbage-collected.
             let may_be_large = key[0] == b'g' && self.tree.values().separates();
             let value = if may_be_large { Bytes::from_static(records::LARGE) } else { value.clone() };
             changes.insert(key.to_vec(), Some(value));
@@ -166,7 +171,7 @@ impl IncomingSnapshot {
         let state = StateRecord::read(&self.tree.pin(), &Rules::default())?;
         let last = state.meta.last_applied;
         if last.is_some_and(|at| at.index == u64::MAX) {
-            return Err(invalid_snapshot("no entry could follow it"));
+            return Err(invalid_snapshot("the applied index is at its maximum, so no entry could follow"));
         }
         if !failpoint(Failpoint::SnapshotWithoutSessions) {
             let checked = self.totals.check(&state);
@@ -178,18 +183,18 @@ impl IncomingSnapshot {
         Ok(state)
     }
 
-    /// Checks the description, and makes all durable.
+    /// Verifies that the received state matches `meta`, and makes it durable.
     fn finish(&mut self, meta: &SnapshotMeta) -> Result<(), StoreError> {
         let state = self.check()?;
         if state.meta != *meta {
             return Err(StoreError::Refused(format!(
-                "the received state is at {:?}, its description says {:?}",
+                "the received state is at {:?}, but the snapshot metadata specifies {:?}",
                 state.meta.last_applied, meta.last_applied
             )));
         }
         self.flush()?;
-        // Now, because no table overlaps another one, the engine only moves them to the last level. The first flush of the replica adds one
-        // that overlaps, after which all of them would have to be merged.
+        // Compact now, while the tables are disjoint and the engine can simply move them to the last level. The
+        // replica's first flush adds an overlapping table, after which all of them would have to be rewritten.
         match self.tree.compact() {
             Err(error) if error.is_disk_full() => Ok(()),
             done => done.map(drop),
@@ -197,10 +202,10 @@ impl IncomingSnapshot {
     }
 }
 
-/// The pairs behind the level that a snapshot begins with, unless that is 0.
+/// Strips the format level with which a snapshot above level 0 starts, and returns the remaining pairs.
 ///
 /// # Errors
-/// This version knows no such level, and so not what the other pairs mean.
+/// Returns an error if this version does not support the level, and so cannot interpret the other pairs.
 fn without_level(entries: &[(Bytes, Bytes)]) -> Result<&[(Bytes, Bytes)], StoreError> {
     match entries.split_first() {
         Some(((key, level), rest)) if key == keys::LEVEL => {
@@ -212,14 +217,14 @@ fn without_level(entries: &[(Bytes, Bytes)]) -> Result<&[(Bytes, Bytes)], StoreE
 }
 
 fn invalid_snapshot(what: &str) -> StoreError {
-    StoreError::Refused(format!("DET-1: a snapshot that no replica has: {what}"))
+    StoreError::Refused(format!("DET-1: invalid snapshot: {what}"))
 }
 
 impl Store {
-    /// Opens a snapshot of the present state.
+    /// Opens a snapshot of the current state.
     ///
     /// # Errors
-    /// No such replica, or it is in quarantine.
+    /// Returns an error if the replica does not exist or is in quarantine.
     pub fn open_snapshot(&self, group: GroupId) -> Result<(RandomId, SnapshotMeta), StoreError> {
         self.open_for_sending(group, false)
     }
@@ -245,7 +250,7 @@ impl Store {
         Ok((id, state.meta))
     }
 
-    /// An open snapshot, which is kept for another while.
+    /// Returns an open snapshot and resets its idle timer.
     pub(super) fn use_snapshot(&self, id: RandomId) -> Result<Arc<OpenSnapshot>, StoreError> {
         let snapshot = self.0.open_snapshots.lock().get(&id).cloned();
         let snapshot = snapshot.ok_or_else(|| StoreError::Refused(format!("snapshot {id} is not open")))?;
@@ -254,13 +259,13 @@ impl Store {
         Ok(snapshot)
     }
 
-    /// Reads the chunk at `cursor`; empty: the first.
+    /// Reads the chunk at `cursor`. An empty cursor selects the first chunk.
     ///
     /// # Errors
-    /// The snapshot is not open, its replica is in quarantine, or the disk.
+    /// Returns an error if the snapshot is not open, its replica is in quarantine, or disk I/O fails.
     pub fn read_snapshot(&self, id: RandomId, cursor: &[u8], max_bytes: u32) -> Result<SnapshotChunk, StoreError> {
         if cursor.len() > engine::KEY_BYTES_MAX {
-            return Err(StoreError::Refused("a cursor that no chunk gives".into()));
+            return Err(StoreError::Refused("the snapshot cursor is too long".into()));
         }
         let snapshot = self.use_snapshot(id)?;
         let replica = &snapshot.replica;
@@ -280,7 +285,7 @@ impl Store {
         Ok(SnapshotChunk { entries, next: next.map(Bytes::from) })
     }
 
-    /// Closes a snapshot that is sent, or drops one that is received.
+    /// Closes an outgoing snapshot, or discards an incoming one.
     pub fn close_snapshot(&self, id: RandomId) {
         self.0.open_snapshots.lock().remove(&id);
         let received = self.0.incoming.lock().remove(&id);
@@ -289,10 +294,11 @@ impl Store {
         }
     }
 
-    /// Begins to receive a snapshot under the id `install`. An earlier one for this group is dropped; one with this id goes on.
+    /// Starts receiving a snapshot under the id `install`. A transfer with the same id continues; any earlier one for
+    /// this group is discarded.
     ///
     /// # Errors
-    /// No such replica, or the disk.
+    /// Returns an error if the replica does not exist or disk I/O fails.
     pub fn begin_install(&self, group: GroupId, install: RandomId) -> Result<(), StoreError> {
         self.begin_receiving(group, install, Purpose::CatchUp, None)
     }
@@ -331,28 +337,30 @@ impl Store {
         Ok(())
     }
 
-    /// Receives a chunk, in order; a repeated one changes nothing.
+    /// Receives a chunk. Chunks must arrive in order, and duplicates have no effect.
     ///
     /// # Errors
-    /// The snapshot was not begun, a chunk is missing, the chunk is invalid, or the disk; then the chunk may be sent again. With the last
-    /// chunk also if the snapshot as a whole is not what its state record says. A snapshot of a newer version ends the process.
+    /// Returns an error if the transfer was not started, a chunk was skipped, the chunk is invalid, or disk I/O fails.
+    /// The chunk may then be resent. The last chunk also fails if the snapshot does not match its state record. A
+    /// snapshot from a newer version makes the process exit.
     pub fn install_chunk(&self, install: RandomId, number: u64, chunk: &SnapshotChunk) -> Result<(), StoreError> {
         let incoming = self.0.incoming.lock().get(&install).cloned().ok_or_else(|| not_begun(install))?;
         let mut incoming = incoming.lock();
         match incoming.add_chunk(number, chunk) {
-            // Its sender may lie.
+            // The sender may be Byzantine, so its claim must not stop this process.
             Err(StoreError::Newer(what)) if incoming.seal.is_some() => Err(invalid_snapshot(&what)),
             newer @ Err(StoreError::Newer(_)) => self.keep_damage(newer),
             done => done,
         }
     }
 
-    /// Makes the received state the replica's, unless that has applied as much by itself. Returns how far it is durable: `meta` or later.
-    /// Repeating it after success changes nothing.
+    /// Installs the received state, unless the replica has already applied that far. Returns the durable position,
+    /// which is `meta` or later. A retry after success has no effect.
     ///
     /// # Errors
-    /// It was not begun, is not what `meta` says, or the disk; then nothing changed, and it is dropped. After [`StoreError::Unsettled`] it is
-    /// unknown which state is in force.
+    /// Returns an error if the transfer was not started, does not match `meta`, or disk I/O fails. The snapshot is then
+    /// discarded and the replica is unchanged, except that after [`StoreError::DurabilityUnknown`] either state may be
+    /// in effect.
     pub fn finish_install(
         &self,
         group: GroupId,
@@ -360,7 +368,8 @@ impl Store {
         meta: &SnapshotMeta,
     ) -> Result<SnapshotMeta, StoreError> {
         let old = self.replica(group)?;
-        // A state never goes back. It may have come this far because the answer to a first call was lost, and all was sent again.
+        // The state never moves backwards. It may already be up to date if the response to an earlier call was lost and
+        // the snapshot was resent.
         let is_behind = |old: &Replica| old.applied().last_applied < meta.last_applied;
         if self.replace_tree(&old, install, (meta, None), is_behind)? {
             return Ok(meta.clone());
@@ -368,8 +377,8 @@ impl Store {
         self.persist_upto(group, meta)
     }
 
-    /// Makes a received tree the replica's, if that `is_due` before and after the tree is made durable. Returns whether it was. `from`: the node
-    /// that a rebuild has chosen.
+    /// Replaces the replica's tree with a received one, if `is_needed` holds both before and after the tree is made
+    /// durable. Returns whether it was replaced. `from` is the source node of a rebuild.
     pub(super) fn replace_tree(
         &self,
         old: &Replica,
@@ -394,7 +403,7 @@ impl Store {
         if let Err(error) = done {
             received.tree.abandon();
             return Err(match error {
-                // Of a tree that no manifest names it does not matter what is durable.
+                // Durability does not matter for a tree that is not in the manifest.
                 StoreError::Unsettled(what) => StoreError::Refused(what),
                 other => other,
             });
@@ -402,7 +411,7 @@ impl Store {
         let standing = |new: &Replica| {
             let mut standing = rebuild::standing_of_copy(old, new.chain_state().0.is_some(), from);
             if let Some(seal) = &received.seal {
-                // More nodes than can lie have computed this root.
+                // This root was computed by more nodes than can be Byzantine.
                 (standing.is_unconfirmed, standing.seal) = (false, Some(seal.expected));
             }
             standing
@@ -410,7 +419,8 @@ impl Store {
         self.activate(old, (received.tree_number, &received.tree), standing, is_due)
     }
 
-    /// Makes a durable tree the replica's, with the standing that it is given, or gives the tree up. `false`: that is not due any more.
+    /// Assigns a durable tree to the replica with the given integrity status, or discards the tree. Returns `false` if
+    /// `is_needed` no longer holds.
     pub(super) fn activate(
         &self,
         old: &Replica,
@@ -426,15 +436,15 @@ impl Store {
                 self.announce_partition_news();
                 tracing::info!(group = %old.group, tree = number, before = old.tree_number, "snapshot installed");
             }
-            // A crash may leave either tree then.
+            // Keep both trees, because either may be in effect after a crash.
             Err(StoreError::Unsettled(_)) => {}
             Ok(false) | Err(_) => tree.abandon(),
         }
         is_active
     }
 
-    /// Makes the state of a replica durable up to `meta`, which it has applied. Flushes only if needed: the disk may be full, and after
-    /// an installation whose answer was lost it is durable.
+    /// Makes a replica durable up to `meta`, which it has already applied. Flushes only if necessary: the disk may be
+    /// full, and after an installation whose response was lost the state is already durable.
     fn persist_upto(&self, group: GroupId, meta: &SnapshotMeta) -> Result<SnapshotMeta, StoreError> {
         self.0.check_settled()?;
         let persisted = self.replica(group)?.persisted();
@@ -444,7 +454,8 @@ impl Store {
         self.flush(group)
     }
 
-    /// Makes a received tree the replica's by one manifest record (SM-7). `false`: that is not due any more.
+    /// Assigns a received tree to the replica with a single manifest update (SM-7). Returns `false` if `is_needed` no
+    /// longer holds.
     fn list_tree(
         &self,
         old: &Replica,
@@ -488,13 +499,13 @@ impl Store {
         Ok(true)
     }
 
-    /// Drops what is being received for a group.
+    /// Discards a group's incoming snapshots.
     pub(super) fn drop_incoming_of(&self, group: GroupId) {
         self.drop_incoming(|_, received| received.group == group);
     }
 
     fn drop_incoming(&self, which: impl Fn(RandomId, &IncomingSnapshot) -> bool) {
-        // Waits for one that is receiving a chunk at this moment.
+        // This waits for any transfer that is currently processing a chunk.
         self.0.incoming.lock().retain(|id, received| {
             let received = received.lock();
             let drop = which(*id, &received);
@@ -505,7 +516,7 @@ impl Store {
         });
     }
 
-    /// Drops open and incoming snapshots not used for `limit`: an open one keeps its files.
+    /// Drops the open and incoming snapshots that have been idle for `limit`, which releases their files.
     pub(crate) fn drop_idle(&self, limit: Duration) {
         self.0.open_snapshots.lock().retain(|_, open| now().saturating_duration_since(*open.last_used.lock()) < limit);
         self.drop_incoming(|_, received| now().saturating_duration_since(received.last_used) >= limit);
@@ -513,7 +524,7 @@ impl Store {
 }
 
 pub(super) fn not_begun(install: RandomId) -> StoreError {
-    StoreError::Refused(format!("transfer {install} was not begun"))
+    StoreError::Refused(format!("transfer {install} was not started"))
 }
 
 #[cfg(test)]

@@ -1,4 +1,5 @@
-//! Replaces the tree of a replica in quarantine by a copy from another node, and keeps the old one for whoever investigates.
+//! Replaces the tree of a quarantined replica with a snapshot from another node, and preserves the old tree for
+//! investigation.
 
 use super::{Purpose, not_begun};
 use crate::state::error::StoreError;
@@ -14,7 +15,7 @@ fn suspect_dir(dir: &Path, tree: u64) -> PathBuf {
     dir.join(format!("suspect-{tree}"))
 }
 
-/// The standing of a received tree that replaces `old`.
+/// Returns the integrity status of a received tree that replaces `old`.
 pub(super) fn standing_of_copy(old: &Replica, has_chain: bool, from: Option<NodeId>) -> Standing {
     let mut standing = old.standing.get();
     // An operator who names the source vouches for it.
@@ -28,48 +29,50 @@ pub(super) fn standing_of_copy(old: &Replica, has_chain: bool, from: Option<Node
     standing
 }
 
-/// Renames the directory of a tree that no manifest names any more, so that no start removes it. Returns whether it did.
+/// Renames the directory of a tree that is no longer in the manifest, so that startup does not remove it. Returns
+/// whether it was renamed.
 pub(crate) fn keep_suspect(dir: &Path, tree: u64) -> bool {
     let suspect = suspect_dir(dir, tree);
-    // It fails if the tree was deleted, or is kept already.
+    // The rename fails if the tree was deleted or has already been preserved.
     let is_kept = std::fs::rename(tree_dir(dir, tree), &suspect).is_ok();
     if is_kept {
-        tracing::warn!(dir = %suspect.display(), "the files of the old copy are kept; delete them when they are examined");
+        tracing::warn!(dir = %suspect.display(), "preserved the files of the old replica; delete them after examining them");
     }
     is_kept
 }
 
-/// Removes the suspect before the one that is kept now: each takes as much room as the data.
+/// Removes the previously preserved tree, because each one uses as much space as the data.
 pub(super) fn remove_suspect(dir: &Path, tree: u64) {
-    // An operator may have done so.
+    // An operator may already have removed it.
     let _ = std::fs::remove_dir_all(suspect_dir(dir, tree));
 }
 
 impl Store {
-    /// [`Store::begin_install`] for a rebuild. It leaves a snapshot alone that the leader sends meanwhile.
+    /// Like [`Store::begin_install`], but for a rebuild. A concurrent snapshot from the leader is not affected.
     ///
     /// # Errors
-    /// No such replica, or the disk.
+    /// Returns an error if the replica does not exist or disk I/O fails.
     pub fn begin_rebuild(&self, group: GroupId, install: RandomId) -> Result<(), StoreError> {
         self.begin_receiving(group, install, Purpose::Rebuild, None)
     }
 
-    /// The head of the chain in a copy, whose leaves and pairs fit it.
+    /// Returns the chain head of a received snapshot, after verifying its leaves and pairs.
     ///
     /// # Errors
-    /// The copy is not begun, not whole, or has no chain.
+    /// Returns an error if the transfer was not started, or if the snapshot is incomplete or has no chain.
     pub fn received_head(&self, install: RandomId) -> Result<Head, StoreError> {
         let received = self.0.incoming.lock().get(&install).cloned();
         let state = received.ok_or_else(|| not_begun(install))?.lock().check()?;
         let head = state.chain.map(|chain| chain.head());
-        head.ok_or_else(|| StoreError::Refused("the copy has no chain".into()))
+        head.ok_or_else(|| StoreError::Refused("the received snapshot has no chain".into()))
     }
 
-    /// Makes a received copy the state of a replica in quarantine, whatever that has applied. The caller sees to it that the log has the entries
-    /// after the copy, and that nobody takes the replica for as far as it was.
+    /// Installs a received snapshot on a quarantined replica, regardless of its applied position. The caller must
+    /// ensure that the log has the entries after the snapshot, and that nothing relies on the replica's previous
+    /// position.
     ///
     /// # Errors
-    /// As [`Store::finish_install`]; also if the replica is not in quarantine any more.
+    /// Fails like [`Store::finish_install`], and also if the replica is no longer in quarantine.
     pub fn finish_rebuild(
         &self,
         group: GroupId,
@@ -82,6 +85,6 @@ impl Store {
         if self.replace_tree(&old, install, (meta, Some(from)), is_due)? {
             return Ok(());
         }
-        Err(StoreError::Refused("it is not in quarantine".into()))
+        Err(StoreError::Refused("the replica is not in quarantine".into()))
     }
 }

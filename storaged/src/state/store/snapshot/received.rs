@@ -6,26 +6,27 @@ use mareedb_ipc::wire::GroupId;
 use mareedb_ipc::wire::lasting::log::SnapshotMeta;
 
 impl Store {
-    /// Whether a replica's tree is a received snapshot that its log may not have yet.
+    /// Returns whether a replica's tree is a received snapshot that its log may not have recorded yet.
     ///
     /// # Errors
-    /// No such replica, damage, or the disk.
+    /// Returns an error if the replica does not exist, is damaged or cannot be read.
     pub fn is_received_snapshot(&self, group: GroupId) -> Result<bool, StoreError> {
         self.keep_damage(self.replica(group)?.is_received_snapshot())
     }
 
-    /// To be called when the log durably has the record of an installed snapshot: from then on a log that lacks something is damaged. On a
-    /// full disk that is left to the next flush.
+    /// Marks an installed snapshot as durably recorded in the log. From then on, a log that is behind the state counts
+    /// as damaged. On a full disk, this is deferred to the next flush.
     ///
     /// # Errors
-    /// The disk.
+    /// Returns an error if disk I/O fails.
     pub fn snapshot_logged(&self, group: GroupId, meta: &SnapshotMeta) -> Result<(), StoreError> {
         self.0.check_settled()?;
         let Ok(replica) = self.replica(group) else {
-            // It was dropped since.
+            // The replica has been dropped in the meantime.
             return Ok(());
         };
-        // Otherwise the tree was flushed since, or has the next snapshot, which the log does not have yet.
+        // A mismatch means that the tree has since been flushed, or holds a newer snapshot that the log has not
+        // recorded yet.
         if replica.persisted() != *meta {
             return Ok(());
         }

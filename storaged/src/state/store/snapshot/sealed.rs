@@ -1,8 +1,9 @@
-//! Sealed snapshots, for a sender that may lie: the pairs that a seal covers, and the chain. The receiver computes their root as they come.
+//! Sealed snapshots, whose sender may be Byzantine. They contain the chain and the pairs that a seal covers, and the
+//! receiver computes the root as the pairs arrive.
 //!
-//! BFT-6: nothing that the root does not cover reaches the state. The digest would not do, since a sum of XXH3 can be forged. The chain's
-//! tiles are checked against the state record, which is sealed. Old versions are not sealed, so such a snapshot has none: its receiver reads no
-//! revision before it.
+//! BFT-6: only data covered by the root enters the state. The digest is insufficient, because a sum of XXH3 hashes can
+//! be forged. The chain's tiles are verified against the state record, which is sealed. Old versions are not sealed and
+//! are omitted, so the receiver cannot read revisions before the snapshot.
 
 use super::Purpose;
 use crate::state::engine::Pair;
@@ -20,7 +21,7 @@ use mareedb_ipc::world::{Failpoint, failpoint};
 use std::ops::Bound;
 use std::sync::Arc;
 
-/// The pairs of a sealed snapshot from a key on: all but the keyspaces `a` to `c` and `f` to `h`.
+/// Returns the pairs of a sealed snapshot starting at `from`, which excludes keyspaces `a` to `c` and `f` to `h`.
 pub(super) fn pairs<'a>(state: &'a Held, from: &[u8]) -> impl Iterator<Item = Result<Pair, StoreError>> + 'a {
     let (first, gap, after) = (&b"d"[..], &b"f"[..], &b"i"[..]);
     let before =
@@ -29,10 +30,10 @@ pub(super) fn pairs<'a>(state: &'a Held, from: &[u8]) -> impl Iterator<Item = Re
     before.into_iter().flatten().chain(rest)
 }
 
-/// The root of a snapshot that is sent.
+/// The root computation for an outgoing snapshot.
 pub(super) enum Hashing {
     UnderWay(Box<Sealing>),
-    /// With the bytes that it covers.
+    /// The root and the size of the pairs that it covers.
     Done(Head, u64),
 }
 
@@ -42,50 +43,51 @@ impl Hashing {
     }
 }
 
-/// The root of a snapshot that is received.
+/// Verifies the root of an incoming snapshot.
 pub(super) struct SealCheck {
     pub(super) expected: Head,
     tree: SealTree,
 }
 
 impl SealCheck {
-    /// Adds the next pairs. With the state record it returns the pair that says from which revision on the state can be read.
+    /// Adds the next pairs. If they include the state record, returns the pair that sets the oldest readable revision.
     pub(super) fn add(&mut self, pairs: &[(Bytes, Bytes)]) -> Result<Option<Change>, &'static str> {
         let mut floor = None;
         for (key, value) in pairs {
             if key == keys::STATE_RECORD {
-                let state = StateRecord::decode(value).map_err(|_| "its record cannot be read")?;
+                let state = StateRecord::decode(value).map_err(|_| "the state record cannot be decoded")?;
                 floor = Some((keys::FLOOR.to_vec(), Some(encode(&state.clock).into())));
             } else if !is_sealed(key) && keys::parse_tile(key).is_none() {
-                return Err("BFT-6: it has a pair that no seal covers");
+                return Err("BFT-6: it contains a key-value pair that no seal covers");
             }
         }
         self.tree.extend(pairs.iter().map(|(key, value)| (&key[..], &value[..])));
         Ok(floor)
     }
 
-    /// Checks the root, after the last pair.
+    /// Verifies the root. Must be called after the last pair.
     pub(super) fn check(&self, state: &StateRecord) -> Result<(), &'static str> {
         if self.tree.head(state) == self.expected || failpoint(Failpoint::SnapshotBelieved) {
             return Ok(());
         }
-        Err("BFT-6: its pairs do not have the root that the validators have computed")
+        Err("BFT-6: its key-value pairs do not have the root that the validators computed")
     }
 }
 
 impl Store {
-    /// [`Store::open_snapshot`] of a sealed snapshot.
+    /// Like [`Store::open_snapshot`], but opens a sealed snapshot.
     ///
     /// # Errors
-    /// No such replica, or it is in quarantine.
+    /// Returns an error if the replica does not exist or is in quarantine.
     pub fn open_sealed(&self, group: GroupId) -> Result<(RandomId, SnapshotMeta), StoreError> {
         self.open_for_sending(group, true)
     }
 
-    /// Hashes the next pairs of a sealed snapshot. After the last one it returns the root, and the bytes that it covers. Blocks for the disk.
+    /// Hashes the next pairs of a sealed snapshot. When finished, returns the root and the size of the pairs that it
+    /// covers. Blocks on disk I/O.
     ///
     /// # Errors
-    /// There is no such snapshot, the state is damaged, or the disk.
+    /// Returns an error if the snapshot does not exist, the state is damaged, or disk I/O fails.
     pub fn hash_snapshot(&self, id: RandomId) -> Result<Option<(Head, u64)>, StoreError> {
         let snapshot = self.use_snapshot(id)?;
         let not_sealed = || StoreError::Refused(format!("snapshot {id} is not sealed"));
@@ -93,7 +95,7 @@ impl Store {
         if let Hashing::UnderWay(sealing) = &mut *hashing {
             let stepped = sealing.step(&snapshot.replica.range).and_then(|sealed| match sealed {
                 Some(crate::state::seal::Sealed { flaw: Some(flaw), .. }) => {
-                    Err(StoreError::Damaged(format!("its state: {flaw}")))
+                    Err(StoreError::Damaged(format!("inconsistent replica state: {flaw}")))
                 }
                 sealed => Ok(sealed),
             });
@@ -101,7 +103,7 @@ impl Store {
                 Ok(Some(sealed)) => *hashing = Hashing::Done(sealed.head, sealed.bytes),
                 Ok(None) => {}
                 Err(error) => {
-                    // Another step would begin in the middle.
+                    // The computation cannot resume after a partial step.
                     self.close_snapshot(id);
                     return Err(error);
                 }
@@ -113,10 +115,11 @@ impl Store {
         })
     }
 
-    /// [`Store::begin_install`] for a sealed snapshot with this root. [`Store::finish_install`] or [`Store::finish_rebuild`] ends it.
+    /// Like [`Store::begin_install`], but for a sealed snapshot with the root `expected`. Complete it with
+    /// [`Store::finish_install`] or [`Store::finish_rebuild`].
     ///
     /// # Errors
-    /// No such replica, or the disk.
+    /// Returns an error if the replica does not exist or disk I/O fails.
     pub fn begin_sealed(&self, group: GroupId, install: RandomId, expected: Head) -> Result<(), StoreError> {
         let tree = SealTree::default();
         self.begin_receiving(group, install, Purpose::Sealed, Some(SealCheck { expected, tree }))

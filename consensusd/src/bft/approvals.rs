@@ -1,5 +1,7 @@
-//! Approvals of changes. BFT-20: members, guards and settings change only when a quorum of validators has signed that very change, each because
-//! its own operator or its own file has asked for it.
+//! Collects approvals of configuration changes.
+//!
+//! BFT-20: members, guards and settings change only when a quorum of validators has signed the same change. Each
+//! validator signs on behalf of its own operator or its own configuration file.
 
 use crate::bft_types::block::Approved;
 use crate::bft_types::config::{Change, ClusterConfig};
@@ -8,13 +10,13 @@ use crate::bft_types::vote::Signatures;
 use mareedb_ipc::wire::NodeId;
 use std::collections::BTreeMap;
 
-/// Changes that one validator may approve at once.
+/// Maximum number of changes that one validator may approve at the same time.
 pub const APPROVALS_MAX: usize = 8;
-/// An operator's approval lasts so long.
+/// Lifetime of an operator's approval.
 const OPERATOR_MS: u64 = 3_600_000;
-/// An approval is sent again so often.
+/// Interval at which approvals are resent.
 const RESEND_MS: u64 = 500;
-/// One that was not counts no more after so long.
+/// Time after which an approval expires unless it is resent or renewed.
 const FRESH_MS: u64 = 2_000;
 
 struct Approval {
@@ -25,26 +27,26 @@ struct Approval {
 
 #[derive(Default)]
 pub(super) struct Approvals {
-    /// What this node approves, and until when.
+    /// The changes that this node approves, each with its expiry time.
     own: Vec<(Change, u64)>,
-    /// For the present configuration, by validator.
+    /// The approvals signed for the current configuration, by validator.
     signed: BTreeMap<NodeId, Vec<Approval>>,
     send_at: u64,
 }
 
-/// Whether a change is possible, and changes something.
+/// Returns whether `change` is valid for `config` and is not a no-op.
 fn is_open(config: &ClusterConfig, change: &Change) -> bool {
     let changed = config.changed(change);
     changed.is_ok_and(|next| ClusterConfig { number: config.number, ..next } != *config)
 }
 
 impl Approvals {
-    /// Approves a change for an operator. `false`: this node approves too many.
+    /// Approves a change on behalf of an operator. Returns `false` if this node has too many pending approvals.
     pub(super) fn approve(&mut self, change: Change, now: u64) -> bool {
         self.approve_until(change, now + OPERATOR_MS)
     }
 
-    /// Approves a change for a moment: its reason is looked at again and again.
+    /// Approves a change for [`FRESH_MS`]. The caller renews the approval for as long as its reason holds.
     pub(super) fn renew(&mut self, change: Change, now: u64) {
         self.approve_until(change, now + FRESH_MS);
     }
@@ -61,13 +63,13 @@ impl Approvals {
         true
     }
 
-    /// Ends this node's approvals of some changes. Returns whether there was one.
+    /// Withdraws this node's approvals of the changes that match `predicate`. Returns whether there were any.
     pub(super) fn withdraw(&mut self, me: NodeId, which: impl Fn(&Change) -> bool) -> bool {
         self.signed.entry(me).or_default().retain(|it| !which(&it.change));
         self.own.extract_if(.., |(change, _)| which(change)).count() > 0
     }
 
-    /// This node's approvals, if they are due to be sent. It counts them itself, too.
+    /// Signs and returns this node's approvals if they are due to be sent, and also counts them locally.
     pub(super) fn due(
         &mut self,
         me: NodeId,
@@ -91,7 +93,8 @@ impl Approvals {
         signed
     }
 
-    /// Takes a validator's approval. One with a wrong signature may be of another configuration, and is no lie.
+    /// Records a validator's approval. An invalid signature is not misbehaviour, because it may have been made for
+    /// another configuration.
     pub(super) fn take(
         &mut self,
         from: NodeId,
@@ -112,12 +115,12 @@ impl Approvals {
         }
     }
 
-    /// The changes that a validator approves, with its signatures.
+    /// Returns the changes that `node` approves, with its signatures.
     pub(super) fn of(&self, node: NodeId) -> Vec<(Change, Signature)> {
         self.signed.get(&node).into_iter().flatten().map(|it| (it.change.clone(), it.signature)).collect()
     }
 
-    /// The changes that somebody approves, with the signatures so far.
+    /// Returns every change that has at least one approval, with the signatures collected so far.
     pub(super) fn all(&self) -> Vec<Approved> {
         let mut all: Vec<Approved> = Vec::new();
         for (node, approval) in self.signed.iter().flat_map(|(node, own)| own.iter().map(move |it| (*node, it))) {
@@ -130,12 +133,13 @@ impl Approvals {
         all
     }
 
-    /// A change that a quorum approves.
+    /// Returns a change that a quorum has approved, if there is one.
     pub(super) fn approved(&self, config: &ClusterConfig) -> Option<Approved> {
         self.all().into_iter().find(|it| it.approvals.0.len() >= config.quorum())
     }
 
-    /// To be called when the configuration has changed: the signatures name the one before.
+    /// Discards all signatures. Must be called after a configuration change, because they cover the previous
+    /// configuration.
     pub(super) fn restart(&mut self) {
         self.signed.clear();
         self.send_at = 0;

@@ -1,7 +1,8 @@
-//! Attested reads: more validators than can lie sign what a key holds, with the client's nonce.
+//! Attested reads: f + 1 validators sign the value of a key together with the client's nonce.
 //!
-//! BFT-21: each of them has read it by a read index of its own, after it got the nonce. A key that is written meanwhile gives them different items.
-//! Then they are asked again, for one revision, which none accepts unless it is as new as its own first read.
+//! BFT-21: each validator reads the key at its own read index, obtained after it received the nonce. A concurrent write
+//! can make their results differ. They are then queried again at one common revision, which a validator accepts only if
+//! it is at least as new as its own first read.
 
 use super::io::{GROUP, Io};
 use crate::bft_types::attest::{Answer, Floor, Question};
@@ -22,12 +23,12 @@ use mareedb_trust::attested::{AttestedText, Held, tolerance};
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-/// How long a read waits for entries that are decided, and not applied here yet.
+/// How long a read waits for entries that are decided but not yet applied on this node.
 const APPLY_WAIT: Duration = Duration::from_millis(500);
-/// Time limit of a question.
+/// Timeout of a request to another validator.
 const ASK_LIMIT: Duration = Duration::from_millis(1_500);
 
-/// This node's part in attested reads.
+/// Coordinates attested reads for this node's clients, and attests reads for other validators.
 pub struct Attester {
     pub(super) me: NodeId,
     pub(super) keys: Keys,
@@ -54,7 +55,7 @@ impl Attester {
                 StorageAnswer::Read(Err(ReadError::NotApplied | ReadError::FutureRevision { .. }))
                     if pause < APPLY_WAIT => {}
                 StorageAnswer::Read(read) => return read.map_err(|error| error.to_string()),
-                _ => return Err("storaged does not read".into()),
+                _ => return Err("storaged failed to serve the read".into()),
             }
             rt::sleep(pause).await;
             pause *= 2;
@@ -70,10 +71,10 @@ impl Attester {
         Bytes::copy_from_slice(&text.sign(self.keys.secret()))
     }
 
-    /// Answers another validator. `index`: a read index that was asked for after the question came.
+    /// Attests a read for another validator. `index` must be a read index that was requested after the request arrived.
     ///
     /// # Errors
-    /// Why this node does not attest.
+    /// Returns an error if the read fails, or if the request has an invalid floor or a revision below it.
     pub async fn answer(
         self,
         question: Question,
@@ -84,7 +85,7 @@ impl Attester {
             Some((revision, Floor(floor, signature))) => {
                 let is_own = self.keys.is_signed(self.me, Purpose::Floor, &(&question.nonce, floor), &signature);
                 if !is_own || revision < floor {
-                    return Err("that revision is older than the nonce".into());
+                    return Err("the requested revision is older than this validator's first read for the nonce".into());
                 }
                 self.read(&question.key, 0, Some(revision)).await?
             }
@@ -102,7 +103,8 @@ impl Attester {
         }
     }
 
-    /// Asks until enough have signed what this node has read. `Err`: the floors of those that have answered.
+    /// Queries validators until f + 1 have signed the result of this node's read. On failure, returns the floors of
+    /// those that responded.
     async fn collect(
         &self,
         question: &Question,
@@ -115,7 +117,7 @@ impl Attester {
         let mut answers: FuturesUnordered<_> = asked.into_iter().map(ask).collect();
         let (mut signatures, mut floors) = (BTreeMap::from([(self.me, self.sign(&text))]), BTreeMap::new());
         let key_of = |node| self.keys.public().get(&node).map_or(&[][..], |key| key.as_bytes());
-        // At first all that cannot be silent are waited for: the client may not know the newest validators yet.
+        // The first attempt waits for all but f validators, because the client may not know the newest ones yet.
         let awaited = self.validators.len() - 1 - liars;
         while if is_first { floors.len() < awaited } else { signatures.len() <= liars } {
             match answers.next().await {
@@ -140,10 +142,11 @@ impl Attester {
         Ok(Attested { item: read.items.first().cloned(), signers: self.validators.iter().map(signer).collect() })
     }
 
-    /// Reads a key for a client, and collects the signatures. `index`: a read index that was asked for after its request came.
+    /// Reads a key for a client and collects the signatures. `index` must be a read index that was requested after the
+    /// client's request arrived.
     ///
     /// # Errors
-    /// This node cannot read, or too few validators attest.
+    /// Returns an error if the local read fails or too few validators attest it.
     pub async fn attest(
         self,
         key: Bytes,
@@ -158,7 +161,7 @@ impl Attester {
             Ok(attested) => return Ok(attested),
             Err(floors) => floors,
         };
-        // The highest floor that this node reaches: a liar's may never come.
+        // Use the highest floor that this node can read. A Byzantine node may report one that is never reached.
         let mut lowest: Vec<Revision> = floors.values().map(|floor| floor.0).collect();
         lowest.sort_unstable();
         let mut newest = read;

@@ -1,7 +1,7 @@
-//! Liars, for the simulation and for tests of real nodes. The server has none of this.
+//! Byzantine behaviour for the simulation and the system tests. It is not compiled into the released server.
 //!
-//! A liar is an honest validator with this between it and its links: it gets each message that would leave, and the node's key, and returns what
-//! is sent instead. What its commands write begins with [`INVENTED`], so that a test can look for it.
+//! A Byzantine node is an honest validator whose outgoing messages are intercepted. The interceptor has the node's key
+//! and returns the messages to send instead. Forged commands write to [`FORGED_KEY`], so that tests can detect them.
 
 use super::io::To;
 use super::validation::Judge;
@@ -18,46 +18,46 @@ use mareedb_ipc::wire::{NodeId, RandomId, decode_record};
 use mareedb_trust::hash::Hash;
 use std::collections::VecDeque;
 
-/// The key that a liar writes in the name of others. It must never be there.
+/// The key that a Byzantine node writes in the name of other nodes. It must never exist.
 pub const INVENTED: &str = "invented";
-/// The key that it writes in its own name, as any client could.
+/// The key that a Byzantine node writes in its own name, as any client could.
 const SQUATTED: &str = "squatted";
-/// Bundles of others that it remembers.
+/// Maximum number of observed bundles, and of old votes, that a Byzantine node retains.
 const OVERHEARD_MAX: usize = 16;
-/// Messages of each kind that a flood adds to a status.
+/// Number of messages of each kind that a flood adds to every status message.
 const FLOOD: u64 = 40;
 
-/// A way to lie.
+/// A kind of Byzantine behaviour.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Lie {
-    /// It says that it is well, and nothing else.
+    /// Sends status messages and nothing else.
     Silent,
-    /// It proposes and votes one thing to some, and another one to the others.
+    /// Equivocates: sends conflicting proposals and votes to different nodes.
     Twice,
-    /// It shows its blocks and votes to a few only.
+    /// Sends its blocks and votes to only some of the nodes.
     Withhold,
-    /// It forges bundles and proposals of others, certificates and snapshots.
+    /// Forges commit certificates, snapshots, and other nodes' bundles and proposals.
     Forge,
-    /// Its blocks are from the far future.
+    /// Proposes blocks with times far in the future.
     Future,
-    /// Its blocks have commands that cannot be decoded.
+    /// Proposes blocks with commands that cannot be decoded.
     Garbage,
-    /// It uses the next numbers of others' sessions.
+    /// Uses the next sequence numbers of other nodes' sessions.
     Hijack,
-    /// It uses others' idempotency keys first, for other requests.
+    /// Uses other nodes' idempotency keys first, for different requests.
     Squat,
-    /// It puts old bundles into its blocks, and sends old votes again.
+    /// Includes old bundles in its blocks and replays old votes.
     Replay,
-    /// It floods the others with votes of far rounds and heights, bundles and requests.
+    /// Floods its peers with bundles, requests, and votes for distant rounds and heights.
     Flood,
-    /// It tells readers that nothing is decided.
+    /// Reports to readers that no block has been decided.
     Behind,
-    /// It claims heights that nobody has.
+    /// Claims heights that no node has reached.
     Ahead,
 }
 
 impl Lie {
-    /// All ways.
+    /// All kinds of misbehaviour.
     pub const ALL: [Lie; 12] = [
         Lie::Silent,
         Lie::Twice,
@@ -73,21 +73,21 @@ impl Lie {
         Lie::Ahead,
     ];
 
-    /// The way of this name, in small letters.
+    /// Parses the lower-case name of a variant.
     pub fn named(name: &str) -> Option<Lie> {
         Lie::ALL.into_iter().find(|lie| format!("{lie:?}").to_lowercase() == name)
     }
 }
 
-/// The memory of a liar.
+/// The state of a Byzantine node.
 pub(super) struct Liar {
     pub(super) lie: Lie,
     me: NodeId,
     overheard: VecDeque<Bundle>,
-    /// The first bundles that it has overheard.
+    /// The first bundles that this node observed, retained for replay.
     old: Vec<Bundle>,
     old_votes: VecDeque<SignedVote>,
-    /// Its last honest block, and the one that it has proposed in its place.
+    /// The ids of the last honest block and of the block that was proposed instead.
     swapped: Option<(Hash, Hash)>,
     has_lied: bool,
 }
@@ -97,7 +97,7 @@ fn put(key: &'static str) -> Txn {
     Txn { success: vec![put], ..Txn::default() }
 }
 
-/// What a node that lies in this way responds to a request: a forger adds a pair to a part of a snapshot.
+/// Applies a misbehaviour to a response. [`Misbehaviour::Forge`] adds an entry to a snapshot chunk.
 pub fn respond(lie: Option<Lie>, mut response: ChainResponse) -> ChainResponse {
     if let (Some(Lie::Forge), ChainResponse::Part(chunk)) = (lie, &mut response) {
         forge_part(chunk);
@@ -106,7 +106,8 @@ pub fn respond(lie: Option<Lie>, mut response: ChainResponse) -> ChainResponse {
 }
 
 fn forge_part(chunk: &mut SnapshotChunk) {
-    // The expiry of an idempotency key is sealed and in no digest, so that only the root shows it.
+    // The expiry record of an idempotency key is covered by the seal but not by the digest, so only the root reveals
+    // the forgery.
     let forged = Bytes::from([&b"e"[..], &[0xff; 8], INVENTED.as_bytes()].concat());
     let at = chunk.entries.partition_point(|(key, _)| *key < forged);
     if at > 0 && at < chunk.entries.len() {
@@ -127,7 +128,7 @@ impl Liar {
         }
     }
 
-    /// Notes what another node has sent.
+    /// Records a message from another node for later misuse.
     pub(super) fn overhear(&mut self, message: &Message) {
         let Message::Bundle(bundle) = message else {
             return;
@@ -141,7 +142,8 @@ impl Liar {
         }
     }
 
-    /// What is sent in the place of a message. Its first lie is logged, so that a test knows that there was one.
+    /// Returns the messages to send instead of `message`. Logs the first deviation, so that a test can confirm that one
+    /// occurred.
     pub(super) fn instead_of(&mut self, to: To, message: Message, judge: Judge<'_>) -> Vec<(To, Message)> {
         let honest = (!self.has_lied).then(|| (to, message.clone()));
         let sent = self.lies_for(to, message, judge);
@@ -150,7 +152,7 @@ impl Liar {
             sent.is_empty() || to == To::All && is_withheld || sent.iter().any(|(_, sent)| *sent != honest)
         }) {
             self.has_lied = true;
-            tracing::warn!(lie = ?self.lie, "this node has sent its first lie");
+            tracing::warn!(lie = ?self.lie, "this node has sent its first Byzantine message");
         }
         sent
     }
@@ -233,7 +235,7 @@ impl Liar {
         Message::Proposal(Vote { block: Some(id), ..honest.vote }.signed(judge.keys), Box::new(block))
     }
 
-    /// A proposal for the height after this vote, sent to who proposes there in that one's own name.
+    /// Forges a proposal in the name of the next height's proposer, and addresses it to that proposer.
     fn in_the_name_of_the_next(signed: SignedVote, time_ms: u64, judge: Judge<'_>) -> Option<(To, Message)> {
         let height = signed.slot().height + 1;
         let validator = *Tip { height: height - 1, ..judge.tip.clone() }.proposers(judge.config).first()?;
@@ -246,13 +248,13 @@ impl Liar {
         Some((To::One(validator), Message::Proposal(vote.signed(judge.keys), Box::new(block))))
     }
 
-    /// The same vote for the block that it has proposed in the place of the honest one.
+    /// Converts a vote for the honest block into a vote for the block that was proposed instead.
     fn for_swapped(&self, vote: Vote) -> Option<Vote> {
         let (_, other) = self.swapped.filter(|(honest, _)| vote.block == Some(*honest))?;
         Some(Vote { block: Some(other), ..vote })
     }
 
-    /// A proposal of another valid block, or a vote for something else.
+    /// Returns a conflicting message: a proposal of another valid block, or a vote for another value.
     fn contrary(&mut self, message: &Message, judge: Judge<'_>) -> Message {
         match message {
             Message::Proposal(signed, block) if signed.slot().validator == self.me => {
@@ -268,10 +270,10 @@ impl Liar {
         }
     }
 
-    /// A bundle in the name of an author, signed with the liar's key.
+    /// Builds a bundle in the name of `author`, signed with the Byzantine node's key.
     fn bundle(author: NodeId, number: u64, time_ms: u64, commands: &[Bytes], judge: Judge<'_>) -> Bundle {
         let body = Body::of(commands.iter().map(|command| &command[..]));
-        let commands = u32::try_from(commands.len()).expect("a few");
+        let commands = u32::try_from(commands.len()).expect("the command count fits in u32");
         let head = BundleHead {
             author,
             number,
@@ -283,7 +285,7 @@ impl Liar {
         Bundle { signed: head.signed(judge.keys), body }
     }
 
-    /// Commands that open a session of a node, and write in it.
+    /// Returns commands that open a session for `node` and write in it.
     fn write_as(node: NodeId, idempotency: Option<IdempotencyKey>, txn: Txn) -> Vec<Bytes> {
         let session = RandomId::draw().owned_by(node);
         let origin = SessionRef { session, sequence: 1, low_water: 1 };
@@ -291,7 +293,7 @@ impl Liar {
         commands.iter().map(encode_command).collect()
     }
 
-    /// The identities of the writes that it has overheard, the last one first.
+    /// Returns the identities of the observed writes, starting with the newest bundle.
     fn writes(&self) -> impl Iterator<Item = (SessionRef, Option<IdempotencyKey>)> {
         let commands = self.overheard.iter().rev().flat_map(|bundle| bundle.body.commands().flatten());
         commands.filter_map(|command| match decode_record(&command) {
@@ -300,7 +302,7 @@ impl Liar {
         })
     }
 
-    /// Its own block with the lie in it.
+    /// Applies the misbehaviour to this node's own block.
     fn spoiled(&self, mut block: Block, judge: Judge<'_>) -> Block {
         let (me, time_ms) = (self.me, block.header.time_ms);
         let victim = judge.config.validators().find(|node| *node != me).unwrap_or(me);
@@ -351,7 +353,8 @@ impl Liar {
         Block { header: Header { bundles, ..block.header }, bodies }
     }
 
-    /// In the place of the first of these blocks one that it has made up, with its own precommit and invented ones of others.
+    /// Replaces `blocks` with a forgery of the first one. Its certificate has this node's precommit and fake precommits
+    /// of the other validators.
     fn forged(&self, mut blocks: Vec<(Block, Certificate)>, judge: Judge<'_>) -> Vec<(Block, Certificate)> {
         blocks.truncate(1);
         for (block, certificate) in &mut blocks {
@@ -369,7 +372,7 @@ impl Liar {
         blocks
     }
 
-    /// Messages that are all signed rightly, and of no use.
+    /// Returns messages that are correctly signed but useless.
     fn flood(&self, judge: Judge<'_>) -> impl Iterator<Item = Message> {
         let (me, tip) = (self.me, judge.tip);
         (1..=FLOOD).flat_map(move |more| {
@@ -377,7 +380,7 @@ impl Liar {
                 let slot = Slot { height, round, step: Step::Prevote, validator: me };
                 Message::Vote(Vote { slot, block: None, valid_round: None }.signed(judge.keys))
             };
-            // Its time is over before any proposer takes it.
+            // The bundle expires before any proposer can include it.
             let open = encode_command(&Command::OpenSession { session: RandomId(0).owned_by(me), node: me });
             let mut bundle = Liar::bundle(me, tip.number_of(me) + 1_000 + more, tip.time_ms, &[open], judge);
             bundle.signed =

@@ -1,15 +1,16 @@
-//! Messages that have come before their time: of a later height or round, or with a block that is ahead of this node's clock.
+//! Buffers messages that cannot be processed yet: those for a later height or round, and proposals whose block time is
+//! ahead of this node's clock.
 //!
-//! BFT-14: each sender has room for a few, and only its own oldest ones give way.
+//! BFT-14: each sender has a bounded queue, and can evict only its own oldest messages.
 
 use crate::bft_types::messages::Message;
 use mareedb_ipc::wire::NodeId;
 use mareedb_ipc::world::{Failpoint, failpoint};
 use std::collections::{BTreeMap, VecDeque};
 
-/// Messages of one sender.
+/// Maximum number of buffered messages per sender.
 pub(super) const MESSAGES_MAX: usize = 32;
-/// Proposals among them.
+/// Maximum number of buffered proposals per sender.
 const PROPOSALS_MAX: usize = 3;
 
 #[derive(Default)]
@@ -36,7 +37,7 @@ impl Early {
         }
     }
 
-    /// Takes out the messages of this height and those before it, proposals first.
+    /// Removes and returns the messages up to and including `height`, proposals first.
     pub(super) fn take(&mut self, height: u64) -> Vec<(NodeId, Message)> {
         let mut due = Vec::new();
         for (from, queue) in &mut self.0 {
@@ -49,12 +50,12 @@ impl Early {
         due
     }
 
-    /// Whether a message of this height waits.
+    /// Returns whether a message for `height` is buffered.
     pub(super) fn has(&self, height: u64) -> bool {
         self.0.values().flatten().any(|message| message.height() == Some(height))
     }
 
-    /// The most messages that one sender has here.
+    /// Returns the length of the longest sender queue.
     pub(super) fn longest(&self) -> usize {
         self.0.values().map(VecDeque::len).max().unwrap_or(0)
     }

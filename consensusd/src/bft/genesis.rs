@@ -1,8 +1,10 @@
-//! The genesis: the first configuration, which all members of a new cluster sign. A state machine without input or output of its own.
+//! Builds the genesis: the initial configuration, which all members of a new cluster sign. This state machine performs
+//! no I/O.
 //!
-//! After bootstrap each member tells its key and its settings. With those of all it makes the genesis, and signs that. FORM-4: it saves both before
-//! it sends them, so that it signs one genesis in its life, and it votes only when it has the signatures of all. Signatures are passed on, or a
-//! liar could start some of the members only.
+//! After bootstrap, each member announces its key and settings. Once it has those of all members, it builds and signs
+//! the genesis. FORM-4: a member persists its parameters and the genesis before it sends them, so it signs only one
+//! genesis in its lifetime. It votes only when it has all signatures. Signatures are relayed, because a Byzantine node
+//! could otherwise let only some of the members start.
 
 use crate::bft_types::config::{ClusterConfig, Settings, median, strong_key};
 use crate::bft_types::genesis::{Founding, Terms};
@@ -17,30 +19,30 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-/// Name of the record with [`Saved`].
+/// Name of the node record that stores the [`GenesisRecord`].
 pub const GENESIS: &str = "genesis";
 
-/// The beginning of a cluster.
+/// The initial state of a cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Genesis {
-    /// Its first configuration.
+    /// The initial configuration.
     pub config: ClusterConfig,
-    /// The time of its first block.
+    /// The time of the first block.
     pub time_ms: u64,
 }
 
-/// What a member has saved.
+/// A member's persisted progress towards the genesis.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Saved {
-    /// Its own terms.
+    /// This member's own parameters.
     pub terms: Terms,
-    /// The genesis that it signs.
+    /// The genesis that this member signs.
     pub genesis: Option<Genesis>,
-    /// The signatures of that.
+    /// The signatures of the genesis collected so far.
     pub signatures: BTreeMap<NodeId, Signature>,
 }
 
-/// One member's part.
+/// One member's state in the genesis protocol.
 pub struct Founder {
     me: NodeId,
     formed: InitialCluster,
@@ -50,12 +52,12 @@ pub struct Founder {
     is_durable: bool,
     is_saving: bool,
     terms: BTreeMap<NodeId, Terms>,
-    /// Members that have signed another genesis.
+    /// Members that have signed a different genesis.
     others: Vec<NodeId>,
 }
 
 impl Founder {
-    /// Goes on from what is saved, or begins with these terms.
+    /// Resumes from `saved`, or starts with `params` if nothing was saved.
     pub fn new(
         me: NodeId,
         formed: InitialCluster,
@@ -69,7 +71,7 @@ impl Founder {
         Founder { me, formed, secret, saved, is_durable, is_saving: false, terms, others: Vec::new() }
     }
 
-    /// The record to save, if there is news. [`Founder::saved`] has to follow.
+    /// Returns the record to persist, if it has changed. The caller must then call [`GenesisBuilder::on_saved`].
     pub fn save(&mut self) -> Option<NodeRecord> {
         if self.is_durable || std::mem::replace(&mut self.is_saving, true) {
             return None;
@@ -77,30 +79,30 @@ impl Founder {
         Some(NodeRecord { name: GENESIS.into(), value: encode(&self.saved).into() })
     }
 
-    /// To be called when the record is durable.
+    /// Marks the record as durable.
     pub fn saved(&mut self) {
         (self.is_durable, self.is_saving) = (true, false);
     }
 
-    /// What the other members are told; `None`: it is not durable yet.
+    /// Returns the message for the other members, or `None` while the record is not durable.
     pub fn message(&self) -> Option<Founding> {
         self.is_durable.then(|| Founding::Terms(self.saved.terms.clone(), self.saved.signatures.clone()))
     }
 
-    /// Whether these are the signatures of all members.
+    /// Returns whether `signatures` has a signature for every member.
     pub fn is_complete(&self, signatures: &BTreeMap<NodeId, Signature>) -> bool {
         signatures.len() >= self.formed.members.len()
     }
 
-    /// The genesis, once all have signed it.
+    /// Returns the genesis once all members have signed it.
     pub fn genesis(&self) -> Option<&Genesis> {
         self.saved.genesis.as_ref().filter(|_| self.is_durable && self.is_complete(&self.saved.signatures))
     }
 
-    /// Takes a member's message. They are repeated, so that none counts while a record is written.
+    /// Handles a member's message. Messages are resent, so they can be ignored while the record is being written.
     pub fn take(&mut self, from: NodeId, terms: Terms, signatures: &BTreeMap<NodeId, Signature>) {
         let member = self.formed.members.iter().find(|member| member.id == from);
-        // The id of its data directory is what this node has found by dialling it. So nobody else can name its key.
+        // This node learned the member's incarnation by dialling it, so no other node can substitute a key.
         let is_own_key = member.is_some_and(|it| it.facts.incarnation == incarnation_of(&terms.public_key));
         if !self.is_durable || !is_own_key || strong_key(&terms.public_key).is_none() || self.genesis().is_some() {
             return;
@@ -142,7 +144,7 @@ impl Founder {
         }
     }
 
-    /// What it waits for, and the addresses of those members. `None`: for nobody.
+    /// Returns a status message and the addresses of the awaited members, or `None` if no member is missing.
     pub fn awaited(&self) -> Option<(String, Vec<String>)> {
         let has_come = |id: &NodeId| match self.saved.genesis {
             Some(_) => self.saved.signatures.contains_key(id),
@@ -153,8 +155,7 @@ impl Founder {
         let names = names.collect::<Vec<_>>().join(", ");
         if missing.clone().any(|member| self.others.contains(&member.id)) {
             let why = format!(
-                "the members have signed different geneses, and {names} none like this node's: one of them has told different things to different nodes. \
-                 Stop all nodes, empty their data directories, in which nothing is yet, and start those that you trust"
+                "the members disagree on the genesis: no signature from {names} matches this node's. A member sent conflicting parameters to different nodes. Stop all nodes, empty their data directories (they hold no data yet), and start only the nodes that you trust"
             );
             return Some((why, Vec::new()));
         }

@@ -10,37 +10,37 @@ use mareedb_ipc::wire::{FIRST_DATA_GROUP, GroupId, NodeId, RandomId};
 use std::sync::Arc;
 use tokio::sync::Notify;
 
-/// The one group.
+/// The only group in BFT mode.
 pub const GROUP: GroupId = FIRST_DATA_GROUP;
-/// Its journal.
+/// The id of the group's journal.
 pub const JOURNAL: GroupId = GROUP.journal();
 
-/// The ways of a validator to the rest of its node, and to the others.
+/// A validator's handles to the other daemons of its node and to its peers.
 #[derive(Clone)]
 pub struct Io {
     /// The id of the cluster.
     pub cluster: RandomId,
-    /// The log lane.
+    /// The log channel to storaged.
     pub link: Arc<LogLink>,
-    /// The other nodes.
+    /// The RPC client for peers.
     pub rpc: Arc<PeerRpc>,
-    /// This node's gateway.
+    /// The response channel to this node's gatewayd.
     pub replies: Arc<GatewayReplies>,
     /// The wall clock.
     pub clock: Arc<dyn Clock>,
-    /// Makes the main loop turn.
+    /// Wakes the main loop.
     pub wake: Arc<Notify>,
 }
 
 impl Io {
-    /// The route of a request between two nodes.
+    /// Returns the route of a request between two nodes.
     pub(super) fn route(&self, from: NodeId, to: NodeId) -> Route {
         let replica = |node| InitialCluster::replica(GROUP, node);
         Route { cluster: self.cluster, group: GROUP, from: replica(from), to: replica(to) }
     }
 }
 
-/// Who gets a message.
+/// The recipients of a message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum To {
     /// All other members.

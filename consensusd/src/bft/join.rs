@@ -1,4 +1,5 @@
-//! The first configuration of a node that was added. It believes one that more members have sent alike than can lie.
+//! Determines the initial configuration of a joining node, which trusts a configuration once f + 1 members have sent
+//! the same one.
 
 use crate::bft_types::config::ClusterConfig;
 use mareedb_ipc::wire::RandomId;
@@ -8,12 +9,13 @@ use std::collections::BTreeMap;
 /// The id of a cluster, and its configuration.
 pub type Welcome = (RandomId, ClusterConfig);
 
-/// The newest welcome of each member, by the id of its data directory.
+/// The newest welcome from each member, by incarnation.
 #[derive(Default)]
 pub struct Welcomes(BTreeMap<RandomId, Welcome>);
 
 impl Welcomes {
-    /// Takes a welcome that `sender` has signed. Anybody can pass one on: also an older one, or one for another node than `me`. These are dropped.
+    /// Records a welcome signed by `sender`. Any node can replay a welcome, so outdated ones and those that do not list
+    /// `me` are dropped.
     pub fn take(&mut self, me: RandomId, sender: RandomId, welcome: Welcome) {
         let config = &welcome.1;
         let is_older = self.0.get(&sender).is_some_and(|known| known.1.number > config.number);
@@ -22,12 +24,13 @@ impl Welcomes {
         }
     }
 
-    /// Forgets the welcomes of all other senders.
+    /// Keeps only the welcomes whose sender matches `predicate`.
     pub fn retain(&mut self, counts: impl Fn(RandomId) -> bool) {
         self.0.retain(|sender, _| counts(*sender));
     }
 
-    /// BFT-18: the welcome that is believed. `peers`: how many nodes this one's file lists, since a forged configuration may have fewer.
+    /// BFT-18: returns the welcome that f + 1 members have sent. `peers` is the length of `cluster.peers`. It sets a
+    /// lower bound on f, because a forged configuration may list fewer nodes.
     pub fn believed(&self, peers: usize) -> Option<&Welcome> {
         self.0.values().find(|welcome| {
             let liars = welcome.1.tolerance().max(tolerance(peers + 1));

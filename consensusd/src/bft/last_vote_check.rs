@@ -1,7 +1,9 @@
-//! BFT-3: a validator that starts asks the others for the last vote that they have of it, and votes only when a quorum has answered.
+//! BFT-3: at startup, a validator queries its peers for the last vote that they received from it. It votes only after a
+//! quorum has responded.
 //!
-//! Its disk may be an older copy, whose journal lacks votes that it has sent. Then it abstains up to their height. A vote that only silent or lying
-//! nodes hold stays unknown: then this node is one of those that may fail.
+//! The data directory may be an outdated copy whose journal is missing votes that were already sent. The validator then
+//! abstains up to their height. A vote that only unresponsive or Byzantine nodes hold goes undetected, in which case
+//! this node counts as one of the f faulty nodes.
 
 use crate::bft_types::config::ClusterConfig;
 use mareedb_ipc::wire::{NodeId, RandomId};
@@ -9,11 +11,11 @@ use mareedb_ipc::world::{Failpoint, failpoint};
 use std::collections::BTreeSet;
 
 pub(super) struct Doubt {
-    /// Of the question. An answer to an earlier run knows nothing of that run's votes.
+    /// The id of this run's query. A response to an earlier run's query would not cover that run's votes.
     number: u64,
-    /// Who has answered; this node, too.
+    /// The nodes that have responded, including this one.
     answered: BTreeSet<NodeId>,
-    /// Whether a quorum has. It stays so when the validators change.
+    /// Whether a quorum has responded. It remains set when the validator set changes.
     is_cleared: bool,
     /// This node signs nothing up to this height.
     pub(super) abstains_until: u64,
@@ -21,7 +23,7 @@ pub(super) struct Doubt {
 
 impl Doubt {
     pub(super) fn new(me: NodeId, abstains_until: u64) -> Doubt {
-        let number = u64::try_from(RandomId::draw().0 >> 64).expect("64 bits");
+        let number = u64::try_from(RandomId::draw().0 >> 64).expect("the value fits in 64 bits");
         Doubt { number, answered: BTreeSet::from([me]), is_cleared: failpoint(Failpoint::NotAsked), abstains_until }
     }
 
@@ -29,17 +31,18 @@ impl Doubt {
         self.is_cleared
     }
 
-    /// The number of the question, if this node has not answered it. All are asked in the end: each answer can only prevent a double vote.
+    /// Returns the query id if `node` has not responded yet. Nodes are queried even after a quorum has responded,
+    /// because any response may prevent a double vote.
     pub(super) fn question_for(&self, node: NodeId) -> Option<u64> {
         (!self.answered.contains(&node) && !failpoint(Failpoint::NotAsked)).then_some(self.number)
     }
 
-    /// Takes an answer. `false`: it is none to this question, or not the first one.
+    /// Records a response. Returns `false` if it belongs to another query or is a duplicate.
     pub(super) fn answered(&mut self, from: NodeId, number: u64) -> bool {
         number == self.number && self.answered.insert(from)
     }
 
-    /// Counts the answers.
+    /// Completes the check if a quorum of validators has responded.
     pub(super) fn count(&mut self, config: &ClusterConfig) {
         let answers = self.answered.iter().filter(|node| config.is_validator(**node));
         self.is_cleared |= answers.count() >= config.quorum();

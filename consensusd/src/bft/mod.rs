@@ -1,9 +1,12 @@
-//! BFT mode: Tendermint orders the log, so that less than a third of the nodes may lie (docs/bft.md, ADR 39).
+//! BFT mode: Tendermint orders the log and tolerates f Byzantine nodes, where f is less than a third of the validators
+//! (docs/bft.md, ADR 39).
 //!
-//! There is one group and no leader. Each node signs the commands of its own gateway as a bundle ([`crate::bft_types::block`]), a proposer puts bundles into a block,
-//! all check it ([`validation`]) and vote ([`core`]). A decided block becomes ordinary log entries ([`crate::bft_types::tip`]). [`Validator`] ties it together.
+//! There is one group and no leader. Each node signs the commands from its own gateway as a bundle
+//! ([`crate::bft_types::block`]). A proposer collects bundles into a block, which all validators check ([`validation`])
+//! and vote on ([`core`]). A decided block becomes ordinary log entries ([`crate::bft_types::tip`]). [`Validator`]
+//! connects these parts.
 //!
-//! Nothing here believes one other node: what counts is signed by a quorum, or told alike by more nodes than can lie.
+//! No single peer is trusted: a fact must be signed by a quorum or reported identically by f + 1 nodes.
 
 mod approvals;
 pub mod attest;

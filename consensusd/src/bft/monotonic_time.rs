@@ -1,10 +1,10 @@
-//! The monotonic time of blocks, which ends keys, leases and sessions. No wall clock has a part in it (ADR 49).
+//! The monotonic time of blocks, by which keys, leases and sessions expire. It is independent of wall clocks (ADR 49).
 //!
 //! Each validator has a *limit*: the latest monotonic time that it votes for. The limit advances with the node's
 //! monotonic clock. BFT-22: when a block is decided, the limit is lowered to at most [`CREDIT_MS`] beyond that block.
-//! So between any two blocks at most that much more time is counted than has passed.
+//! The time counted between any two blocks therefore exceeds real time by at most that amount.
 //!
-//! Validators also report their limits to each other. That keeps the limits together despite drift and restarts.
+//! Validators also report their limits to each other, which keeps the limits close despite drift and restarts.
 
 use crate::bft_types::config::ClusterConfig;
 use crate::bft_types::messages::LimitReport;
@@ -13,14 +13,14 @@ use mareedb_ipc::wire::NodeId;
 use std::collections::BTreeMap;
 use std::time::Instant;
 
-/// How far the limit may be beyond a block that was just decided. The time that the decision took is counted from this.
+/// Maximum lead of the limit over a block that was just decided. It covers the time that the decision took.
 pub const CREDIT_MS: u64 = 1_800;
 // The state machine adds this grace period to each TTL.
 const _: () = assert!(CREDIT_MS < 2 * mareedb_config::bounds::BFT_CLOCK_OFFSET_MS_MAX);
-/// A proposer stays so far below the limits, so that no validator has to wait before it votes.
+/// Margin by which a proposer stays below the limits, so that no validator has to wait before it votes.
 const MARGIN_MS: u64 = 300;
 
-/// A limit at an instant, from which on it advances with the local clock.
+/// A limit sampled at an instant, after which it advances with the local clock.
 #[derive(Clone, Copy)]
 struct Limit {
     height: u64,
@@ -29,7 +29,7 @@ struct Limit {
 }
 
 impl Limit {
-    /// Rounds down, so that limits gain nothing by being passed around.
+    /// Returns the limit at `now`. Rounds down, so that exchanging limits cannot inflate them.
     fn at(&self, now: Instant) -> u64 {
         let elapsed = now.saturating_duration_since(self.since).as_millis();
         self.ms.saturating_add(u64::try_from(elapsed).unwrap_or(u64::MAX))
@@ -44,14 +44,14 @@ impl Limit {
     }
 }
 
-/// This validator's limit, and the last ones that the others have reported.
+/// This validator's limit, and the latest limits reported by its peers.
 pub(super) struct MonotonicClock {
     own: Limit,
     others: BTreeMap<NodeId, Limit>,
 }
 
 impl MonotonicClock {
-    /// Starts at the time of the tip. So the time in which all validators were down does not count.
+    /// Starts at the time of the tip, so a period in which all validators were down does not count.
     pub(super) fn new(tip: &Tip, now: Instant) -> MonotonicClock {
         MonotonicClock { own: Limit { height: tip.height, ms: tip.clock_ms(), since: now }, others: BTreeMap::new() }
     }
@@ -80,7 +80,7 @@ impl MonotonicClock {
 
     /// Accepts a validator's report, and follows the highest limit that an honest validator has certainly reached.
     pub(super) fn received(&mut self, from: NodeId, report: LimitReport, config: &ClusterConfig, now: Instant) {
-        // The blocks that the sender lacks may have lowered this node's limit.
+        // Blocks that the sender is missing may have lowered this node's limit.
         let is_behind = report.height < self.own.height;
         let ms = if is_behind { report.limit_ms.min(self.own.at(now)) } else { report.limit_ms };
         self.others.insert(from, Limit { height: report.height, ms, since: now });
@@ -89,7 +89,7 @@ impl MonotonicClock {
         }
     }
 
-    /// The monotonic time for a new block: one that a quorum accepts immediately. `None` below the level that has one.
+    /// Returns a monotonic time for a new block that a quorum accepts immediately, or `None` below format level 4.
     pub(super) fn next(&self, tip: &Tip, config: &ClusterConfig, now: Instant) -> Option<u64> {
         let parent_ms = tip.monotonic_ms?;
         let limit = self.highest_first(now).into_iter().take(config.quorum()).fold(self.own.at(now), u64::min);

@@ -1,4 +1,4 @@
-//! What this node has heard from each other member. All of it is their own word, or this node's own observation.
+//! Tracks the state of each peer, based on its own unverified reports and on this node's observations.
 
 use crate::bft_types::config::ClusterConfig;
 use crate::bft_types::messages::Status;
@@ -6,31 +6,31 @@ use crate::bft_types::vote::SignedVote;
 use mareedb_ipc::wire::NodeId;
 use std::collections::BTreeMap;
 
-/// A status counts for so long.
+/// Time for which a status remains fresh.
 const FRESH_MS: u64 = 1_500;
-/// A member that has sent what no honest one does is not listened to for so long, and so costs no more signatures to verify (BFT-14).
+/// Time for which a peer is ignored after a protocol violation, so that it cannot cause more signature checks (BFT-14).
 const MUTED_MS: u64 = 10_000;
-/// That is shown for so long.
+/// Time for which a protocol violation is shown in the status.
 const SHOWN_MS: u64 = 600_000;
 
 #[derive(Default)]
 pub(super) struct Peer {
-    /// Its last status, and when that came.
+    /// The peer's last status and its arrival time.
     status: Option<(Status, u64)>,
-    /// The last height that it claims to have decided, by its status or by a vote for the next one.
+    /// The last height that the peer claims to have decided, in its status or by voting at the next height.
     pub(super) height: u64,
-    /// Its last vote, not verified. BFT-3: it gets that back when it starts.
+    /// The peer's last vote, unverified. BFT-3: it is returned to the peer when the peer restarts.
     pub(super) last_vote: Option<SignedVote>,
-    /// When its last vote came.
+    /// The arrival time of the peer's last vote.
     pub(super) voted_at: Option<u64>,
-    /// What it last sent that no honest node does, and when.
+    /// The description and time of the peer's last protocol violation.
     fault: Option<(String, u64)>,
-    /// How often it has.
+    /// The number of protocol violations.
     pub(super) faults: u64,
 }
 
 impl Peer {
-    /// Its status, if that is fresh.
+    /// Returns the peer's status if it is fresh.
     pub(super) fn status(&self, now: u64) -> Option<Status> {
         self.status.filter(|(_, at)| now < at + FRESH_MS).map(|(status, _)| status)
     }
@@ -39,7 +39,7 @@ impl Peer {
         (self.status, self.height) = (Some((status, now)), status.height);
     }
 
-    /// Takes a vote that it has signed itself.
+    /// Records one of the peer's own votes.
     pub(super) fn voted(&mut self, signed: SignedVote) {
         if self.last_vote.is_none_or(|last| last.slot() < signed.slot()) {
             self.last_vote = Some(signed);
@@ -50,7 +50,7 @@ impl Peer {
         self.fault.as_ref().is_some_and(|(_, at)| now < at + MUTED_MS)
     }
 
-    /// What it has sent lately that no honest node does.
+    /// Returns the peer's last protocol violation if it is recent.
     pub(super) fn fault(&self, now: u64) -> Option<&str> {
         self.fault.as_ref().filter(|(_, at)| now < at + SHOWN_MS).map(|(what, _)| what.as_str())
     }
@@ -73,13 +73,13 @@ impl Peers {
         self.0.entry(node).or_default()
     }
 
-    /// The members with a fresh status that are listened to.
+    /// Returns the peers that have a fresh status and are not muted.
     pub(super) fn heard(&self, now: u64) -> impl Iterator<Item = (NodeId, &Peer, Status)> {
         let heard = self.0.iter().filter(move |(_, peer)| !peer.is_muted(now));
         heard.filter_map(move |(node, peer)| Some((*node, peer, peer.status(now)?)))
     }
 
-    /// The highest height that more validators claim than can lie: an honest one has decided it.
+    /// Returns the highest height that f + 1 validators claim. At least one honest validator has decided it.
     pub(super) fn certain_height(&self, config: &ClusterConfig, now: u64) -> u64 {
         let validators = self.heard(now).filter(|(node, ..)| config.is_validator(*node));
         let mut heights: Vec<u64> = validators.map(|(_, peer, _)| peer.height).collect();

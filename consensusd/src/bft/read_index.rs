@@ -1,8 +1,10 @@
-//! Read indexes without a leader.
+//! Obtains read indexes without a leader.
 //!
-//! BFT-15: a read waits until a quorum has answered with heights that this node has decided. A block that any client knows of was precommitted
-//! by a quorum, so that one honest validator of the two names its height or a later one. A liar that names too little is one of too few; one
-//! that names too much is not waited for. One question serves all reads that wait, and a read that comes later gets the next one (LIN-1).
+//! BFT-15: a read waits until a quorum has responded with heights that this node has decided. Any block that a client
+//! knows of was precommitted by a quorum. The two quorums share an honest validator, which reports that height or a
+//! later one. Byzantine nodes that report too low a height cannot form a quorum, and those that report too high a
+//! height are not waited for. One query serves all waiting reads, and a read that arrives later uses the next query
+//! (LIN-1).
 
 use crate::bft_types::config::ClusterConfig;
 use crate::bft_types::tip::Tip;
@@ -11,14 +13,14 @@ use mareedb_ipc::wire::{NodeId, RandomId};
 use mareedb_ipc::world::{Failpoint, failpoint};
 use std::collections::BTreeMap;
 
-/// A question is asked again so often.
+/// Interval at which a query is resent.
 const RESEND_MS: u64 = 100;
-/// After so long its reads are refused.
+/// Time after which the reads of a query are rejected.
 const LIMIT_MS: u64 = 2_000;
-/// Questions at once. All but the last one have their quorum of answers, and wait for a block.
+/// Maximum number of concurrent queries. All but the last have a quorum of responses and are waiting for a block.
 const QUESTIONS_MAX: usize = 16;
 
-/// Gets the index that has to be applied.
+/// A callback that receives the read index.
 pub(super) type Reader = Box<dyn FnOnce(Result<u64, ConsensusError>) + Send>;
 
 struct Question {
@@ -37,8 +39,8 @@ pub(super) struct Reads {
 
 impl Reads {
     pub(super) fn new() -> Reads {
-        // Far from the numbers of the previous run, whose answers may still come.
-        let last_number = u64::try_from(RandomId::draw().0 >> 65).expect("63 bits");
+        // Start at a random number, because responses to the previous run's queries may still arrive.
+        let last_number = u64::try_from(RandomId::draw().0 >> 65).expect("the value fits in 63 bits");
         Reads { waiting: Vec::new(), questions: Vec::new(), last_number }
     }
 
@@ -46,7 +48,7 @@ impl Reads {
         self.waiting.push(reader);
     }
 
-    /// The number of a question that has to be sent now, for the first time or again.
+    /// Returns the number of a query that must be sent or resent now.
     pub(super) fn next_question(&mut self, config: &ClusterConfig, now: u64) -> Option<u64> {
         let is_answered = |last: &Question| last.heights.len() >= config.quorum();
         if !self.waiting.is_empty()
@@ -63,17 +65,19 @@ impl Reads {
         Some(unanswered.number)
     }
 
-    /// Takes an answer. The first one counts: it is from after the question, too, and asks for least.
+    /// Records a response. Only a node's first response counts: it already postdates the query, and has the lowest
+    /// height.
     pub(super) fn answered(&mut self, from: NodeId, number: u64, height: u64) {
         if let Some(question) = self.questions.iter_mut().find(|it| it.number == number) {
             question.heights.entry(from).or_insert(height);
         }
     }
 
-    /// Answers the reads that this tip is new enough for, and refuses those that have waited too long.
+    /// Completes the reads for which `tip` is recent enough, and rejects those that have timed out.
     pub(super) fn serve(&mut self, config: &ClusterConfig, tip: &Tip, now: u64) {
         self.questions.retain_mut(|question| {
-            // A block that changes the validators is decided by those before it: they name it, and then the new ones count.
+            // A block that changes the validator set is decided, and so reported, by the old set. Once this node has
+            // that block, the new set counts.
             let reached =
                 question.heights.iter().filter(|(node, height)| config.is_validator(**node) && **height <= tip.height);
             let needed = if failpoint(Failpoint::ReadsAskFew) { config.tolerance() + 1 } else { config.quorum() };

@@ -1,4 +1,5 @@
-//! The votes of the last heights: so that this node signs nothing twice, verifies nothing twice, and notices who does sign twice.
+//! Stores the votes of recent heights, to prevent double signing, avoid verifying a vote twice, and detect
+//! equivocation.
 
 use super::core::Signer;
 use crate::bft_types::keys::Keys;
@@ -9,11 +10,12 @@ use mareedb_trust::hash::Hash;
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 
-/// Decided heights whose votes are kept.
+/// Number of decided heights whose votes are retained.
 const HEIGHTS_KEPT: u64 = 4;
-/// Votes of later rounds are kept only when the engine asks for their signatures (BFT-14).
+/// Number of rounds for which unverified votes are stored. Votes of later rounds are stored only if the engine has them
+/// verified (BFT-14).
 const UNVERIFIED_ROUNDS: u32 = 16;
-/// Votes in one [`crate::bft_types::messages::Message::Dissent`].
+/// Maximum number of votes in one [`crate::bft_types::messages::Message::Dissent`].
 pub(super) const DISSENT_MAX: usize = 24;
 
 struct Kept {
@@ -21,7 +23,7 @@ struct Kept {
     is_verified: bool,
 }
 
-/// One vote for each slot, and the evidence that is in no block yet.
+/// One vote per slot, and the evidence that no block has included yet.
 #[derive(Default)]
 pub(super) struct Witness {
     votes: BTreeMap<Slot, Kept>,
@@ -33,18 +35,18 @@ fn first_slot(height: u64) -> Slot {
 }
 
 impl Witness {
-    /// Whether it has this very vote, whatever its signature.
+    /// Returns whether exactly this vote is stored, regardless of its signature.
     pub(super) fn has(&self, vote: &Vote) -> bool {
         self.votes.get(&vote.slot).is_some_and(|kept| kept.signed.vote == *vote)
     }
 
-    /// The votes that it has of a round.
+    /// Returns the stored votes of a round.
     pub(super) fn of_round(&self, height: u64, round: u32) -> impl Iterator<Item = &SignedVote> {
         let from = self.votes.range(Slot { round, ..first_slot(height) }..);
         from.take_while(move |(slot, _)| (slot.height, slot.round) == (height, round)).map(|(_, kept)| &kept.signed)
     }
 
-    /// Keeps a vote whose signature is right.
+    /// Stores a verified vote, and records evidence if it conflicts with an earlier one.
     pub(super) fn keep(&mut self, signed: SignedVote, keys: &Keys) {
         let verified = Kept { signed, is_verified: true };
         let Some(before) = self.votes.insert(signed.slot(), verified) else {
@@ -62,7 +64,7 @@ impl Witness {
         }
     }
 
-    /// Whether a vote's signature is right.
+    /// Returns whether a vote's signature is valid, and stores the vote if so.
     pub(super) fn verify(&mut self, signed: &SignedVote, keys: &Keys) -> bool {
         if self.votes.get(&signed.slot()).is_some_and(|kept| kept.is_verified && kept.signed == *signed) {
             return true;
@@ -74,7 +76,8 @@ impl Witness {
         is_signed
     }
 
-    /// Takes a vote that its validator has sent. Most that come late are never verified. `false`: its signature is wrong.
+    /// Records a vote received directly from its validator. Most late votes are never verified. Returns `false` if the
+    /// signature was checked and is invalid.
     pub(super) fn note(&mut self, signed: SignedVote, tip: &Tip, keys: &Keys) -> bool {
         let Slot { height, round, .. } = signed.slot();
         if (tip.height.saturating_sub(HEIGHTS_KEPT)..=tip.height + 1).contains(&height) && round < UNVERIFIED_ROUNDS {
@@ -83,40 +86,41 @@ impl Witness {
         self.compare(&signed, keys)
     }
 
-    /// Compares a vote with the one that it has for the slot. `false`: they differ, and its signature is wrong.
+    /// Compares a vote with the one stored for its slot. Returns `false` if they conflict and the new vote's signature
+    /// is invalid.
     pub(super) fn compare(&mut self, signed: &SignedVote, keys: &Keys) -> bool {
         let differs = self.votes.get(&signed.slot()).is_some_and(|kept| kept.signed.vote != signed.vote);
         !differs || self.evidence.contains_key(&signed.slot().validator) || self.verify(signed, keys)
     }
 
-    /// Others' votes of the deciding round that were not for the block. A liar tells two things to different nodes, and none of them sees both
-    /// unless they show each other.
+    /// Returns the peers' votes in the deciding round that were not for `block`. An equivocating validator sends its
+    /// votes to different nodes, which must exchange them to see the conflict.
     pub(super) fn dissent(&self, (height, round): (u64, u32), block: Hash, me: NodeId, keys: &Keys) -> Vec<SignedVote> {
         let votes = self.of_round(height, round).filter(|it| it.vote.block != Some(block) && it.slot().validator != me);
-        // Verified, or this node would be blamed for passing a forgery on.
+        // Verify the votes first, or this node would be marked as faulty for relaying a forgery.
         votes.take(DISSENT_MAX).filter(|it| it.is_signed(keys)).copied().collect()
     }
 
-    /// Evidence that is in no block yet.
+    /// Returns the evidence that no block has included yet.
     pub(super) fn evidence(&self) -> impl Iterator<Item = &Evidence> {
         self.evidence.values()
     }
 
-    /// Forgets what is old at this tip.
+    /// Discards the votes and evidence that are outdated at `tip`.
     pub(super) fn advance(&mut self, tip: &Tip, is_validator: impl Fn(NodeId) -> bool) {
         self.votes = self.votes.split_off(&first_slot(tip.height.saturating_sub(HEIGHTS_KEPT)));
         self.evidence.retain(|node, evidence| is_validator(*node) && tip.lacks(evidence));
     }
 }
 
-/// Signs and verifies for one input of the engine.
+/// Signs and verifies votes while the engine processes one input.
 pub(super) struct Signing<'a> {
     pub(super) me: NodeId,
     pub(super) keys: &'a Keys,
     pub(super) witness: &'a mut Witness,
-    /// Whether the input had a signature that is wrong.
+    /// Whether the input had an invalid signature.
     pub(super) has_forgery: bool,
-    /// BFT-4: whether it had a vote by this node's key that this node has not signed.
+    /// BFT-4: whether the input had a vote that another process signed with this node's key.
     pub(super) has_foreign_vote: bool,
 }
 
@@ -129,7 +133,7 @@ impl<'a> Signing<'a> {
 impl Signer for Signing<'_> {
     fn sign(&mut self, vote: Vote) -> SignedVote {
         if let Some(kept) = self.witness.votes.get(&vote.slot) {
-            assert!(kept.signed.vote == vote, "BFT-1: {vote:?} is to be signed after {:?}", kept.signed.vote);
+            assert!(kept.signed.vote == vote, "BFT-1: attempted to sign {vote:?}, which conflicts with {:?}", kept.signed.vote);
             return kept.signed;
         }
         let signed = vote.signed(self.keys);

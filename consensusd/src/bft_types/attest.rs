@@ -5,26 +5,27 @@ use bytes::Bytes;
 use mareedb_ipc::wire::Revision;
 use serde::{Deserialize, Serialize};
 
-/// Asks a validator to read a key, and to sign what it finds.
+/// A request to a validator to read a key and sign the result.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Question {
     /// The key.
     pub key: Bytes,
     /// The client's nonce.
     pub nonce: String,
-    /// The revision to read, with the validator's answer to the first question. `None`: the newest one.
+    /// The revision to read, with the floor from the validator's first response. If `None`, the latest revision is
+    /// read.
     pub at: Option<(Revision, Floor)>,
 }
 
-/// The revision of a validator's first read for a nonce, signed, so that it need not remember it.
+/// The revision of a validator's first read for a nonce. The validator signs it so that it does not have to store it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Floor(pub Revision, pub Signature);
 
-/// The answer to a [`Question`].
+/// The response to an [`AttestRequest`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Answer {
-    /// Of the [`mareedb_trust::attested::AttestedText`].
+    /// The signature of the [`mareedb_trust::attested::AttestedText`].
     pub signature: Bytes,
-    /// What it has read.
+    /// The revision at which the validator read the key.
     pub floor: Floor,
 }

@@ -9,49 +9,50 @@ use mareedb_ipc::wire::{NodeId, encode};
 use mareedb_trust::hash::{Hash, sha256};
 use serde::{Deserialize, Serialize};
 
-/// Commands of a block.
+/// Maximum number of commands in a block.
 pub const COMMANDS_MAX: usize = 4096;
-/// Commands of a bundle.
+/// Maximum number of commands in a bundle.
 pub const BUNDLE_COMMANDS_MAX: usize = 1024;
-/// Bundles of a block.
+/// Maximum number of bundles in a block.
 pub const BUNDLES_MAX: usize = 64;
-/// What a command takes beside its own bytes, in a body or as a log entry.
+/// Overhead per command, in a body or as a log entry.
 pub const COMMAND_EXTRA_BYTES: usize = 40;
-/// The same for a bundle: its head, in the header.
+/// Overhead per bundle: its head in the block header.
 pub const BUNDLE_EXTRA_BYTES: usize = 160;
-/// The same for a block: the rest of its header, and the entries that follow from that.
+/// Overhead per block: the rest of the header, and the log entries derived from it.
 const BLOCK_EXTRA_BYTES: usize = 2048;
-/// What each member adds to that: its precommit, its approval, and its part of the tip.
+/// Block overhead per member: its precommit, its approval and its part of the tip.
 const MEMBER_EXTRA_BYTES: usize = 480;
 
-/// Bytes that the bundles of a block may have, by [`BundleHead::bytes`]. With them it is one message on each ring, and one append.
+/// Returns the maximum total size of a block's bundles, as measured by [`BundleHead::bytes`]. A full block fits in one
+/// message on every ring, and in one append.
 pub fn room(config: &ClusterConfig) -> usize {
     let all = usize::try_from(config.settings.block_bytes).unwrap_or(usize::MAX);
     all.saturating_sub(BLOCK_EXTRA_BYTES + MEMBER_EXTRA_BYTES * config.members().count())
 }
 
-/// The time that waits allow for so many bytes to cross a slow link, of 4 Mbit/s.
+/// Returns the time that timeouts allow for `bytes` to cross a slow link of 4 Mbit/s.
 pub fn transfer_ms(bytes: usize) -> u64 {
     bytes as u64 / 500
 }
 
-/// Encoded commands, each after its length as four bytes, little-endian.
+/// Encoded commands, each prefixed with its length as a little-endian `u32`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Body(#[serde(with = "mareedb_ipc::wire::large")] pub Bytes);
 
 impl Body {
-    /// The body with these commands.
+    /// Builds a body from encoded commands.
     pub fn of<'a>(commands: impl Iterator<Item = &'a [u8]> + Clone) -> Body {
         let mut body = Vec::with_capacity(commands.clone().map(|command| 4 + command.len()).sum());
         for command in commands {
-            let bytes = u32::try_from(command.len()).expect("a command fits a ring");
+            let bytes = u32::try_from(command.len()).expect("a command fits in a ring");
             body.extend_from_slice(&bytes.to_le_bytes());
             body.extend_from_slice(command);
         }
         Body(body.into())
     }
 
-    /// Its commands. `None` stands for a rest that is no command, and ends them.
+    /// Iterates over the commands. Yields a final `None` item if the remaining bytes are malformed.
     pub fn commands(&self) -> impl Iterator<Item = Option<Bytes>> {
         let mut rest = self.0.clone();
         std::iter::from_fn(move || {
@@ -65,36 +66,37 @@ impl Body {
         })
     }
 
-    /// Its SHA-256 hash.
+    /// Returns the SHA-256 hash of the body.
     pub fn hash(&self) -> Hash {
         sha256(&[&self.0])
     }
 }
 
-/// What a node signs of the commands that its own gateway has taken.
+/// The signed part of a bundle. It describes commands that the author's own gateway has accepted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BundleHead {
-    /// That node.
+    /// The node that created the bundle.
     pub author: NodeId,
-    /// BFT-12: a bundle is valid only if this is larger than in all of its author's bundles in earlier blocks.
+    /// The sequence number. BFT-12: it must exceed that of all of the author's bundles in earlier blocks.
     pub number: u64,
-    /// The earliest time of a block that may have it, in milliseconds since 1970.
+    /// The earliest time of a block that may include the bundle, in Unix milliseconds.
     pub from_ms: u64,
-    /// The latest one. So a command that its client has given up takes effect soon, or never (ONCE-2).
+    /// The latest time of a block that may include the bundle. It ensures that a command abandoned by its client takes
+    /// effect soon or never (ONCE-2).
     pub until_ms: u64,
-    /// How many commands it has.
+    /// The number of commands.
     pub commands: u32,
-    /// The hash of its body.
+    /// The hash of the body.
     pub body: Hash,
 }
 
 impl BundleHead {
-    /// What the bundle takes of a block's [`room`].
+    /// Returns how much of the [`block_capacity`] the bundle uses.
     pub fn bytes(&self, body: &Body) -> usize {
         body.0.len() + BUNDLE_EXTRA_BYTES + COMMAND_EXTRA_BYTES * self.commands as usize
     }
 
-    /// Signs it with this node's key.
+    /// Signs the head with this node's key.
     pub fn signed(self, keys: &Keys) -> SignedBundleHead {
         SignedBundleHead { head: self, signature: keys.sign(Purpose::Bundle, &self) }
     }
@@ -103,89 +105,89 @@ impl BundleHead {
 /// A bundle's head with its author's signature.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SignedBundleHead {
-    /// What is signed.
+    /// The signed content.
     pub head: BundleHead,
     /// The signature.
     pub signature: Signature,
 }
 
-/// Commands of one author, on their way to a block.
+/// A signed batch of commands from one author.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Bundle {
-    /// What its author has signed.
+    /// The head and the author's signature.
     pub signed: SignedBundleHead,
     /// The commands.
     pub body: Body,
 }
 
-/// A change of the configuration that a quorum has approved.
+/// A configuration change with its approvals. In a block, they must form a quorum.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Approved {
     /// The change.
     pub change: Change,
-    /// Signatures of the configuration's number and the change.
+    /// Signatures over the configuration number and the change.
     pub approvals: Signatures,
 }
 
-/// All of a block but its commands, which the heads of its bundles name by their hashes.
+/// A block header. It commits to the block's commands through the hashes in the bundle heads.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Header {
-    /// Its number. The genesis is block 1.
+    /// The block height. The genesis block has height 1.
     pub height: u64,
-    /// The round in which it was first proposed. The proposers of earlier rounds have failed.
+    /// The round in which the block was first proposed. The proposers of earlier rounds have failed.
     pub round: u32,
-    /// The hash of the tip that it follows.
+    /// The hash of the tip that the block extends.
     pub parent: Hash,
-    /// Its wall-clock time, in milliseconds since 1970. Revisions follow from it.
+    /// The wall-clock time in Unix milliseconds, from which revisions are derived.
     pub time_ms: u64,
-    /// Its [monotonic time](crate::bft::monotonic_time), from level 4 on.
+    /// The [monotonic time](crate::bft::monotonic_time), at format level 4 and above.
     pub monotonic_ms: Option<u64>,
-    /// Its bundles, in the order in which they are applied.
+    /// The bundle heads, in the order in which the bundles are applied.
     pub bundles: Vec<SignedBundleHead>,
-    /// Whether TamperLock seals the state after it.
+    /// Whether TamperLock seals the state after this block.
     pub seals: bool,
-    /// A proof that a validator has lied.
+    /// Evidence that a validator has equivocated.
     pub evidence: Option<Box<Evidence>>,
-    /// A change that holds from the next block on.
+    /// A configuration change that takes effect at the next height.
     pub change: Option<Box<Approved>>,
 }
 
 extended_format!(Header { [height, monotonic_ms], round, parent, time_ms, bundles, seals, evidence, change });
 
 impl Header {
-    /// The time by which durations are measured: the monotonic one, or the wall-clock time below level 4.
+    /// Returns the time used to measure durations: the monotonic time, or the wall-clock time below format level 4.
     pub fn clock_ms(&self) -> u64 {
         self.monotonic_ms.unwrap_or(self.time_ms)
     }
 
-    /// The id of the block, which validators vote for.
+    /// Returns the block id, which validators vote for.
     pub fn id(&self) -> Hash {
         sha256(&[b"maree-db/bft/block\n", &encode(self)])
     }
 
-    /// How many commands the block has.
+    /// Returns the number of commands in the block.
     pub fn commands(&self) -> u64 {
         self.bundles.iter().map(|signed| u64::from(signed.head.commands)).sum()
     }
 }
 
-/// What one height decides.
+/// A block: the value decided at one height.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Block {
-    /// Its header.
+    /// The block header.
     pub header: Header,
     /// The body of each bundle.
     pub bodies: Vec<Body>,
 }
 
 impl Block {
-    /// Its bundles.
+    /// Iterates over the head and body of each bundle.
     pub fn bundles(&self) -> impl Iterator<Item = (&SignedBundleHead, &Body)> {
         self.header.bundles.iter().zip(&self.bodies)
     }
 
-    /// Whether the bodies are those that the header names. If not, that says nothing of the block: whoever has passed it on may have changed
-    /// them. `is_known`: the bundle was checked before.
+    /// Returns whether the bodies match the hashes in the header. A mismatch does not make the block invalid, because
+    /// the node that relayed it may have altered the bodies. `is_known` returns whether a bundle was already checked.
     pub fn is_whole(&self, is_known: impl Fn(&SignedBundleHead, &Body) -> bool) -> bool {
         let mut bundles = self.bundles();
         self.header.bundles.len() == self.bodies.len()

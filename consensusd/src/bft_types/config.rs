@@ -1,4 +1,5 @@
-//! The cluster's configuration: members with their keys, settings, and guards. It begins with the genesis, and changes only by a block.
+//! The cluster configuration: members and their keys, settings, and guards. The genesis defines it, and only a block
+//! can change it.
 
 use super::optional_field::extended_format;
 use crate::members::{ClusterRow, Facts, NodeRow, NodeState, Rows};
@@ -12,32 +13,33 @@ use mareedb_trust::hash::{Hash, sha256};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
-/// The level that the first block logs. Each member makes that block by itself, so this never changes: a later level needs a [`Change`].
+/// The format level that the first block sets. Each member builds that block independently, so this value must never
+/// change. Higher levels need a [`Change`].
 pub const FIRST_LEVEL: u32 = WATCH_LEVEL;
-/// Guards of a cluster.
+/// Maximum number of guards in a cluster.
 pub const GUARDS_MAX: usize = 64;
-/// Keys of one guard.
+/// Maximum number of public keys in a guard.
 pub const GUARD_KEYS_MAX: usize = 16;
-/// Bytes of a guard's prefix.
+/// Maximum length of a guard's prefix.
 pub const GUARD_PREFIX_BYTES_MAX: usize = 256;
 
 /// An Ed25519 public key.
 pub type PublicKey = [u8; 32];
 
-/// What holds for all blocks until one changes it.
+/// The configuration that applies to all blocks until one of them changes it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ClusterConfig {
-    /// The hash of the genesis, which every signature names.
+    /// The hash of the genesis, which every signature covers.
     pub genesis: Hash,
-    /// How often it was changed.
+    /// The number of changes since the genesis.
     pub number: u64,
     /// The format level, once it is above [`FIRST_LEVEL`].
     pub raised_level: Option<u32>,
-    /// All nodes that ever were members. The validators are those that may vote.
+    /// All current and former members. Those that may vote form the validator set.
     pub nodes: BTreeMap<NodeId, NodeRow>,
-    /// Settings that all must agree on.
+    /// The settings on which all nodes must agree.
     pub settings: Settings,
-    /// By prefix, the clients' keys of which one has to sign each write there.
+    /// The client keys for each guarded prefix. One of them must sign every write under that prefix.
     pub guards: BTreeMap<Bytes, Vec<PublicKey>>,
 }
 
@@ -46,9 +48,9 @@ extended_format!(ClusterConfig { genesis, [number, raised_level], nodes, setting
 /// The settings that decide whether a block is valid, and what its commands do.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Settings {
-    /// Those of the state machine.
+    /// The settings of the state machine.
     pub rules: Rules,
-    /// Bytes of the largest block: the rings of all nodes carry it in one message.
+    /// The maximum block size, which must fit in one message on the rings of all nodes.
     pub block_bytes: u64,
     /// `limits.page_items_max`, for ranges in transactions.
     pub page_items: u64,
@@ -57,7 +59,8 @@ pub struct Settings {
 }
 
 impl Settings {
-    /// Those of a node's file. `message_bytes`: what its rings carry.
+    /// Returns the settings from a node's configuration file. `message_bytes` is the largest message that its rings can
+    /// carry.
     pub fn of(config: &Config, rules: Rules, message_bytes: usize) -> Settings {
         Settings {
             rules,
@@ -67,7 +70,7 @@ impl Settings {
         }
     }
 
-    /// Each of them with its name, for people.
+    /// Returns each setting with its display name.
     pub fn named(&self) -> [(&'static str, u64); 8] {
         let rules = &self.rules;
         [
@@ -78,11 +81,12 @@ impl Settings {
             ("limits.session_ttl_ms", rules.session_ttl_ms),
             ("limits.page_items_max", self.page_items),
             ("cluster.max_clock_offset_ms", self.clock_offset_ms),
-            ("the bytes of a block", self.block_bytes),
+            ("the maximum block size", self.block_bytes),
         ]
     }
 
-    /// The settings of a new cluster: the median of each, which no liar can move beyond what honest nodes ask for. Blocks fit the smallest rings.
+    /// Returns the settings of a new cluster. Each is the median, which Byzantine nodes cannot move outside the range
+    /// of the honest values. The block size is the minimum, so that blocks fit the smallest rings.
     pub fn agreed(all: &[&Settings]) -> Settings {
         let middle = |of: fn(&Settings) -> u64| median(all.iter().map(|settings| of(settings)));
         Settings {
@@ -100,92 +104,93 @@ impl Settings {
     }
 }
 
-/// The value in the middle; 0 of none.
+/// Returns the median, or 0 if there are no values.
 pub(crate) fn median(values: impl Iterator<Item = u64>) -> u64 {
     let mut values: Vec<u64> = values.collect();
     values.sort_unstable();
     values.get(values.len() / 2).copied().unwrap_or(0)
 }
 
-/// A change of the configuration. It takes the approvals of a quorum.
+/// A configuration change. It requires the approval of a quorum.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Change {
-    /// A node joins. It follows the blocks, and does not vote yet.
+    /// Adds a node, which follows the blocks but does not vote yet.
     Add {
-        /// Its name and addresses.
+        /// The node's name and addresses.
         facts: Facts,
-        /// Its key.
+        /// The node's public key.
         public_key: PublicKey,
-        /// The member that leaves when this one begins to vote.
+        /// The member to remove when the new node is promoted.
         replaces: Option<NodeId>,
     },
-    /// A node that has joined has the data, and becomes a validator.
+    /// Promotes a joining node that has caught up to validator.
     Promote(NodeId),
-    /// A member leaves.
+    /// Removes a member.
     Remove(NodeId),
-    /// From now on writes under the prefix need the signature of one of the keys. Without keys the guard ends.
+    /// Requires writes under `prefix` to be signed by one of `keys`. An empty list removes the guard.
     Guard {
-        /// The beginning of the keys that it guards.
+        /// The key prefix to guard.
         prefix: Bytes,
-        /// The clients' keys.
+        /// The public keys of the authorized clients.
         keys: Vec<PublicKey>,
     },
-    /// Other settings.
+    /// Replaces the settings.
     Settings(Settings),
-    /// A higher format level, which finishes an upgrade.
+    /// Raises the format level, which finishes an upgrade.
     Raise(u32),
 }
 
-/// The key, unless it is no point of the curve or one whose signatures anybody can make (BFT-13).
+/// Parses a public key. Returns `None` if it is not a curve point, or is a weak key whose signatures can be forged
+/// (BFT-13).
 pub(crate) fn strong_key(bytes: &[u8]) -> Option<VerifyingKey> {
     VerifyingKey::try_from(bytes).ok().filter(|key| !key.is_weak())
 }
 
 impl ClusterConfig {
-    /// What blocks name it by.
+    /// Returns the hash by which blocks refer to this configuration.
     pub fn hash(&self) -> Hash {
         sha256(&[&encode(self)])
     }
 
-    /// The format level of blocks, log entries and the state.
+    /// Returns the format level of blocks, log entries and the state.
     pub fn level(&self) -> u32 {
         self.raised_level.unwrap_or(FIRST_LEVEL)
     }
 
-    /// The members: validators, and nodes that join.
+    /// Returns the members: validators and joining nodes.
     pub fn members(&self) -> impl Iterator<Item = NodeId> + Clone {
         let there = self.nodes.iter().filter(|(_, row)| row.state != NodeState::Removed);
         there.map(|(id, _)| *id)
     }
 
-    /// The members that vote, in the order of their ids.
+    /// Returns the validator set, ordered by id.
     pub fn validators(&self) -> impl Iterator<Item = NodeId> + Clone {
         let voting = self.nodes.iter().filter(|(_, row)| row.may_vote());
         voting.map(|(id, _)| *id)
     }
 
-    /// Whether a node votes.
+    /// Returns whether `node` is in the validator set.
     pub fn is_validator(&self, node: NodeId) -> bool {
         self.nodes.get(&node).is_some_and(NodeRow::may_vote)
     }
 
-    /// How many validators may lie: less than a third.
+    /// Returns f, the number of Byzantine validators tolerated: less than a third.
     pub fn tolerance(&self) -> usize {
         mareedb_trust::attested::tolerance(self.validators().count())
     }
 
-    /// How many validators decide: more than two thirds. Two quorums share one that is honest.
+    /// Returns the quorum size: more than two thirds of the validators. Any two quorums share an honest validator.
     pub fn quorum(&self) -> usize {
         self.validators().count() * 2 / 3 + 1
     }
 
-    /// A node's name, for messages.
+    /// Returns a node's name for use in messages.
     pub fn name(&self, node: NodeId) -> String {
         let row = self.nodes.get(&node);
         row.map_or_else(|| node.to_string(), |row| row.facts.name.clone())
     }
 
-    /// The members as the rest of consensusd knows them.
+    /// Returns the membership as the metadata records that the rest of consensusd uses.
     pub fn rows(&self) -> Rows {
         let cluster = ClusterRow {
             changes: self.number,
@@ -202,10 +207,10 @@ impl ClusterConfig {
         NodeId(self.nodes.keys().next_back().map_or(0, |last| last.0) + 1)
     }
 
-    /// The configuration after a change.
+    /// Returns the configuration that results from `change`.
     ///
     /// # Errors
-    /// Why the change is not possible.
+    /// Returns the reason why the change is invalid.
     pub fn changed(&self, change: &Change) -> Result<ClusterConfig, String> {
         let mut next = self.clone();
         next.number += 1;
@@ -221,7 +226,7 @@ impl ClusterConfig {
             }
             Change::Promote(node) => {
                 let row = next.nodes.get_mut(node).filter(|row| row.state == NodeState::Joining);
-                let row = row.ok_or("that node does not join")?;
+                let row = row.ok_or("that node is not joining the cluster")?;
                 row.state = NodeState::Member;
                 if let Some(old) = row.replaces.and_then(|old| next.nodes.get_mut(&old)) {
                     old.state = NodeState::Removed;
@@ -229,7 +234,7 @@ impl ClusterConfig {
             }
             Change::Remove(node) => {
                 let row = next.nodes.get_mut(node).filter(|row| row.state != NodeState::Removed);
-                row.ok_or("that node is no member")?.state = NodeState::Removed;
+                row.ok_or("that node is not a member")?.state = NodeState::Removed;
                 if next.validators().count() < BFT_VALIDATORS_MIN {
                     return Err(format!("BFT mode needs {BFT_VALIDATORS_MIN} validators: add another one first"));
                 }
@@ -243,30 +248,30 @@ impl ClusterConfig {
             }
             Change::Settings(settings) => next.settings = settings.clone(),
             Change::Raise(level) if (self.level() + 1..=LEVEL).contains(level) => next.raised_level = Some(*level),
-            Change::Raise(level) => return Err(format!("level {} cannot be raised to {level}", self.level())),
+            Change::Raise(level) => return Err(format!("format level {} cannot be raised to {level}", self.level())),
         }
         Ok(next)
     }
 
     fn check_newcomer(&self, facts: &Facts, key: &PublicKey, replaces: Option<NodeId>) -> Result<(), String> {
         if strong_key(key).is_none() {
-            return Err("its key is not valid".into());
+            return Err("the new node's public key is invalid".into());
         }
         if self.members().count() >= BFT_VALIDATORS_MAX {
-            return Err(format!("BFT mode has {BFT_VALIDATORS_MAX} members at most"));
+            return Err(format!("BFT mode supports at most {BFT_VALIDATORS_MAX} members"));
         }
         if replaces.is_some_and(|old| !self.is_validator(old)) {
-            return Err("the node that it is to replace is no validator".into());
+            return Err("the node to replace is not a validator".into());
         }
         for (id, row) in &self.nodes {
             let name = &row.facts.name;
             if row.public_key == key[..] || row.facts.incarnation == facts.incarnation {
-                return Err(format!("it runs on the data directory of {name}: empty that first"));
+                return Err(format!("the new node uses the data directory of {name}: start it with an empty data directory"));
             }
             let stays = row.state != NodeState::Removed && Some(*id) != replaces;
             if stays && (*name == facts.name || row.facts.addr == facts.addr) {
                 return Err(format!(
-                    "it has the name or the address of {name}: give it another one, or add it with --replace {name}"
+                    "the new node has the same name or address as {name}: change it, or add the node with --replace {name}"
                 ));
             }
         }
@@ -277,11 +282,11 @@ impl ClusterConfig {
 fn check_guard(prefix: &[u8], keys: &[PublicKey], guards: usize) -> Result<(), String> {
     if guards > GUARDS_MAX || keys.len() > GUARD_KEYS_MAX || prefix.len() > GUARD_PREFIX_BYTES_MAX {
         return Err(format!(
-            "there may be {GUARDS_MAX} guards, each with {GUARD_KEYS_MAX} keys and a prefix of {GUARD_PREFIX_BYTES_MAX} bytes"
+            "a cluster can have at most {GUARDS_MAX} guards, each with up to {GUARD_KEYS_MAX} keys and a prefix of up to {GUARD_PREFIX_BYTES_MAX} bytes"
         ));
     }
     if keys.iter().any(|key| strong_key(key).is_none()) {
-        return Err("a key is no valid Ed25519 public key".into());
+        return Err("one of the keys is not a valid Ed25519 public key".into());
     }
     Ok(())
 }

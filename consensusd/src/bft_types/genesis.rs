@@ -8,27 +8,28 @@ use mareedb_ipc::wire::{NodeId, RandomId, encode};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
-/// What a member brings to the genesis.
+/// A member's contribution to the genesis.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Terms {
-    /// Its key.
+    /// The member's public key.
     pub public_key: PublicKey,
-    /// The settings of its file.
+    /// The settings from the member's configuration file.
     pub settings: Settings,
-    /// Its wall clock.
+    /// The member's wall-clock time.
     pub time_ms: u64,
 }
 
-/// A message to a node that has no configuration yet, and so no authenticated links.
+/// A message to a node that has no configuration yet, and therefore no authenticated links.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Founding {
-    /// The sender's terms, and the signatures that it has.
+    /// The sender's parameters, and the genesis signatures that it has collected.
     Terms(Terms, BTreeMap<NodeId, Signature>),
-    /// The receiver was added to the cluster of this id, and begins with this configuration.
+    /// Notifies the receiver that it was added. Holds the cluster id and the receiver's initial configuration.
     Welcome(RandomId, ClusterConfig),
 }
 
-/// Such a message with the proof of its sender: the id of a node's data directory is the hash of its key.
+/// A signed [`GenesisMessage`]. The key identifies the sender, because a node's incarnation is the hash of its public
+/// key.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SignedFounding {
     message: Founding,
@@ -41,7 +42,7 @@ impl Founding {
         [&b"maree-db/bft/founding\n"[..], &encode(self)].concat()
     }
 
-    /// Signs it with this node's key.
+    /// Signs the message with this node's key.
     pub fn signed(self, secret: &SigningKey) -> SignedFounding {
         let signature = secret.sign(&self.text());
         let (public_key, signature) =
@@ -51,12 +52,12 @@ impl Founding {
 }
 
 impl SignedFounding {
-    /// The id of the data directory that it claims to be from.
+    /// Returns the incarnation of the claimed sender, without verifying the signature.
     pub fn sender(&self) -> RandomId {
         incarnation_of(&self.public_key)
     }
 
-    /// BFT-18: the message, if that one has signed it.
+    /// BFT-18: returns the message if the claimed sender has signed it.
     pub fn verified(self) -> Option<Founding> {
         let Signature([r, s]) = self.signature;
         let signature = ed25519_dalek::Signature::from_components(r, s);

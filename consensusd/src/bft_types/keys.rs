@@ -1,7 +1,7 @@
-//! Signatures of validators.
+//! Creates and verifies validator signatures.
 //!
-//! BFT-13: every signed text begins with its purpose and the hash of the genesis, so that a signature serves nothing else and no other cluster.
-//! All nodes verify by `verify_strict`, which takes one encoding of a signature only.
+//! BFT-13: every signed text starts with its purpose and the genesis hash, so a signature cannot be reused for another
+//! purpose or cluster. All nodes use `verify_strict`, which accepts only one encoding of a signature.
 
 use super::config::{ClusterConfig, strong_key};
 use ed25519_dalek::{Signer, SigningKey, VerifyingKey};
@@ -12,26 +12,26 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-/// An Ed25519 signature, in two halves: serde has no longer arrays.
+/// An Ed25519 signature, stored in two halves because serde supports arrays of at most 32 elements.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Signature(pub [[u8; 32]; 2]);
 
-/// What a signature is for.
+/// The purpose of a signature, used for domain separation.
 #[derive(Clone, Copy, Debug)]
 pub enum Purpose {
-    /// A member agrees to the genesis.
+    /// A member's agreement to the genesis.
     Genesis,
     /// A proposal, a prevote or a precommit.
     Vote,
-    /// The commands that a node has taken.
+    /// A bundle of commands that a node has accepted.
     Bundle,
-    /// A validator agrees to a change of the configuration.
+    /// A validator's approval of a configuration change.
     Approval,
-    /// A validator notes, for itself, how new an attested read has to be.
+    /// The minimum revision of an attested read, which only the signer itself verifies.
     Floor,
 }
 
-/// This node's key, and the public keys of all nodes.
+/// This node's signing key, and the public keys of all nodes.
 #[derive(Clone)]
 pub struct Keys {
     genesis: Hash,
@@ -40,7 +40,7 @@ pub struct Keys {
 }
 
 impl Keys {
-    /// The keys of a configuration.
+    /// Loads the public keys from `config`.
     pub fn new(config: &ClusterConfig, secret: Arc<SigningKey>) -> Keys {
         let nodes = config.nodes.iter();
         let public = nodes.filter_map(|(id, row)| Some((*id, strong_key(&row.public_key)?)));
@@ -70,7 +70,7 @@ impl Keys {
         text
     }
 
-    /// Signs with this node's key.
+    /// Signs `content` with this node's key.
     pub fn sign(&self, purpose: Purpose, content: &impl Serialize) -> Signature {
         let text = self.text(purpose, content);
         if let Some(signature) = simulated(&self.secret.verifying_key(), &text) {
@@ -80,7 +80,7 @@ impl Keys {
         Signature([*signature.r_bytes(), *signature.s_bytes()])
     }
 
-    /// Whether a node has signed this.
+    /// Returns whether `signature` is a valid signature of `content` by `node`.
     pub fn is_signed(&self, node: NodeId, purpose: Purpose, content: &impl Serialize, signature: &Signature) -> bool {
         let Some(key) = self.public.get(&node) else {
             return false;
@@ -95,7 +95,8 @@ impl Keys {
     }
 }
 
-/// In the simulation a signature is a hash: real ones would take most of its time. Its liars sign with their own keys only.
+/// Returns a hash that replaces the signature in the simulation, where real signatures would dominate the run time.
+/// Simulated Byzantine nodes sign only with their own keys.
 fn simulated(key: &VerifyingKey, text: &[u8]) -> Option<Signature> {
     world::is_simulated().then(|| Signature([sha256(&[key.as_bytes(), text]), [0; 32]]))
 }

@@ -1,7 +1,8 @@
-//! Authenticated links: in BFT mode each frame between two members carries a code that only these two can compute.
+//! Authenticated links: in BFT mode, each frame between two members carries a MAC that only they can compute.
 //!
-//! A connection says nothing of who has made it, so without the code one liar could speak for all. The key of a pair is the X25519 agreement of
-//! their Ed25519 keys. A code costs far less than a signature, and proves nothing to a third node: what is passed on is signed, too.
+//! A connection does not prove who opened it, so without the MAC one Byzantine node could impersonate all others. Each
+//! pair derives its key by X25519 agreement from their Ed25519 keys. A MAC is much cheaper than a signature but proves
+//! nothing to a third node, so relayed messages are also signed.
 
 use super::keys::Keys;
 use mareedb_ipc::wire::NodeId;
@@ -15,7 +16,7 @@ pub struct LinkKeys {
     shared: BTreeMap<NodeId, hmac::Key>,
 }
 
-/// The sender, so that a frame cannot be sent back to it, and the hash of the frame.
+/// Returns the MAC input: the sender's id, which prevents reflection attacks, and the hash of the frame.
 fn covered(from: NodeId, frame: &Hash) -> [u8; 40] {
     let mut covered = [0; 40];
     covered[..8].copy_from_slice(&from.0.to_be_bytes());
@@ -24,7 +25,7 @@ fn covered(from: NodeId, frame: &Hash) -> [u8; 40] {
 }
 
 impl LinkKeys {
-    /// Agrees on a key with each node.
+    /// Derives a shared key for each peer.
     pub fn new(me: NodeId, keys: &Keys) -> LinkKeys {
         let secret = keys.secret().to_scalar_bytes();
         let others = keys.public().iter().filter(|(node, _)| **node != me);
@@ -36,13 +37,13 @@ impl LinkKeys {
         LinkKeys { me, shared: shared.collect() }
     }
 
-    /// The code of a frame with this SHA-256 hash. `None`: the node has no key.
+    /// Returns the MAC of the frame with the given SHA-256 hash, or `None` if there is no key for `to`.
     pub fn code(&self, to: NodeId, frame: &Hash) -> Option<Hash> {
         let code = hmac::sign(self.shared.get(&to)?, &covered(self.me, frame));
         code.as_ref().try_into().ok()
     }
 
-    /// BFT-18: whether this node has sent the frame.
+    /// BFT-18: returns whether `mac` proves that `from` sent the frame.
     pub fn is_from(&self, from: NodeId, frame: &[u8], code: &Hash) -> bool {
         let key = self.shared.get(&from);
         key.is_some_and(|key| hmac::verify(key, &covered(from, &sha256(&[frame])), code).is_ok())

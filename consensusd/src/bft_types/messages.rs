@@ -1,4 +1,5 @@
-//! What the members tell each other in BFT mode, over authenticated links (docs/formats/bft.md). Variants are only added at the end.
+//! The messages that members exchange over authenticated links in BFT mode (docs/formats/bft.md). New variants must be
+//! added at the end.
 
 use super::block::{Block, Bundle};
 use super::config::{Change, ClusterConfig};
@@ -10,49 +11,52 @@ use mareedb_ipc::wire::lasting::bft::Abstention;
 use mareedb_ipc::wire::lasting::tamperlock::Head;
 use serde::{Deserialize, Serialize};
 
-/// A message of one member to another one. Any of them may be a lie.
+/// A message between two members. The sender may be Byzantine, so the content is untrusted.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Message {
-    /// A prevote or a precommit of the sender.
+    /// The sender's prevote or precommit.
     Vote(SignedVote),
     /// A proposal with its whole block.
     Proposal(SignedVote, Box<Block>),
-    /// Votes that the receiver may lack.
+    /// Votes that the receiver may have missed.
     Proof(Proof),
-    /// Commands of the sender, for whoever proposes next.
+    /// The sender's commands, for the next proposer.
     Bundle(Box<Bundle>),
-    /// Sent four times a second.
+    /// The sender's status, sent four times a second.
     Status(Status),
-    /// Votes that were not for the decided block. Who has got another vote for one of their slots holds evidence.
+    /// Votes that were not for the decided block. A receiver that holds a different vote for one of their slots has
+    /// evidence of equivocation.
     Dissent(Vec<SignedVote>),
-    /// Asks for a read, by a number that the answer repeats.
+    /// Requests the receiver's height for a linearizable read. The response echoes the query number.
     AskHeight(u64),
-    /// The answer: the highest height at which the sender has precommitted a block, or knows the decision.
+    /// The response to [`Message::HeightRequest`]: the highest height at which the sender has precommitted a block or
+    /// knows the decision.
     Height(u64, u64),
-    /// Asks at a start, by a number that the answer repeats.
+    /// Requests the sender's own last vote at startup. The response echoes the query number.
     AskLastVote(u64),
-    /// The answer: the last vote that the sender has got of the receiver.
+    /// The response to [`Message::LastVoteRequest`]: the last vote that the sender has from the receiver.
     LastVote(u64, Option<SignedVote>),
-    /// Asks for the blocks that follow so many entries.
+    /// Requests the blocks starting at the given log index.
     Fetch(u64),
-    /// The answer. `None`: the sender's log begins later.
+    /// The response to [`Message::Fetch`], with `None` if the sender's log starts after that index.
     Blocks(u64, Option<Vec<(Block, Certificate)>>),
-    /// Asks for a snapshot of the state after the block of this height. Repeated for as long as it is needed.
+    /// Requests a snapshot of the state after the block at the given height. It is resent for as long as the snapshot
+    /// is needed.
     WantSnapshot(u64),
-    /// The answer.
+    /// The response to [`Message::SnapshotRequest`].
     Snapshot(u64, Offered),
-    /// Asks for a block with a seal.
+    /// Requests a block with a seal.
     WantSeal,
-    /// The sender agrees to a change of the present configuration. Repeated every second.
+    /// The sender's approval of a change to the current configuration. It is resent periodically.
     Approval(Box<Change>, Signature),
-    /// The receiver was removed.
+    /// Notifies the receiver that it was removed from the cluster.
     Removed,
-    /// The latest monotonic time that the sender votes for. Sent twice a second, from level 4 on.
+    /// The latest monotonic time that the sender votes for. It is sent twice a second at format level 4 and above.
     Limit(LimitReport),
 }
 
 impl Message {
-    /// The height of a message that helps to decide one.
+    /// Returns the height of a vote, proposal or proof, or `None` for other messages.
     pub fn height(&self) -> Option<u64> {
         match self {
             Message::Vote(signed) | Message::Proposal(signed, _) => Some(signed.slot().height),
@@ -62,48 +66,48 @@ impl Message {
     }
 }
 
-/// What a member says of itself.
+/// A member's self-reported status.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Status {
-    /// The height of its last block.
+    /// The height of the member's last block.
     pub height: u64,
-    /// The entries of its blocks: it needs the log from there on.
+    /// The number of entries in all of the member's blocks, which is the next log index that it needs.
     pub entries: u64,
-    /// Whether it waits for the next block.
+    /// Whether the member has started the next height.
     pub is_deciding: bool,
-    /// Why it does not vote; `None`: it does.
+    /// The reason why the member abstains, or `None` if it votes.
     pub abstains: Option<Abstention>,
 }
 
-/// What has become of the wish for a snapshot.
+/// The status of a snapshot request.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Offered {
-    /// The sender has none of this height, and will have none.
+    /// The sender has no snapshot at this height and will not create one.
     No,
-    /// It has pinned its state, and computes the root.
+    /// The sender has pinned its state and is computing the root.
     Hashing,
-    /// It can be read by this handle.
+    /// The snapshot can be read through the given handle.
     Ready(RandomId, Box<Offer>),
 }
 
-/// A snapshot. It is believed when more validators than can lie describe it alike.
+/// The description of a snapshot. It is trusted once f + 1 validators have sent the same one.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Offer {
-    /// The tip at which it ends.
+    /// The tip at which the snapshot was taken.
     pub tip: Tip,
-    /// The configuration there.
+    /// The configuration at that tip.
     pub config: ClusterConfig,
-    /// The root of its pairs.
+    /// The root of the snapshot's key-value pairs.
     pub seal: Head,
-    /// Their bytes.
+    /// The total size of the key-value pairs.
     pub bytes: u64,
 }
 
-/// A validator's limit, as it reports it.
+/// A validator's report of its monotonic time limit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LimitReport {
-    /// The height of the last block that has lowered it.
+    /// The height of the last block that the limit accounts for.
     pub height: u64,
-    /// The limit.
+    /// The latest monotonic time that the validator votes for.
     pub limit_ms: u64,
 }

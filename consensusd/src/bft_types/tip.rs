@@ -1,7 +1,8 @@
-//! The tip: all that validators have to remember of the decided blocks, and how a block becomes log entries.
+//! The tip, which summarizes the decided blocks, and the conversion between blocks and log entries.
 //!
-//! A block is one append to the group's log: its commands, then an [`EntryBody::Block`] with the tip after it, then a seal if it asks for one. The
-//! term of these entries is the block's height. So apply, sessions, readers and recovery are the same as in Raft mode.
+//! A block is one append to the group's log: its commands, then an [`EntryBody::Block`] with the new tip, then a seal
+//! if the block requests one. The term of these entries is the block height. Applying, sessions, readers and recovery
+//! therefore work as in Raft mode.
 
 use super::block::{Block, Body, Header};
 use super::config::{Change, ClusterConfig, FIRST_LEVEL};
@@ -14,27 +15,28 @@ use mareedb_trust::hash::{Hash, sha256};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
-/// The logged time between two blocks is at most so long: a cluster that stands still ends no sessions (ONCE-1).
+/// Maximum logged time between two blocks, so that a halt of the cluster does not expire sessions (ONCE-1).
 pub(crate) const ELAPSED_MS_MAX: u64 = 15_000;
-/// A proposer that has failed is passed over for so many heights.
+/// Number of heights for which a failed proposer is skipped.
 const PASSED_OVER_HEIGHTS: u64 = 64;
-/// That doubles so often while it fails again and again.
+/// Maximum number of times that [`SKIPPED_HEIGHTS`] is doubled for consecutive failures.
 const DOUBLINGS_MAX: u32 = 4;
 
-/// The state of consensus after a block. It follows from the blocks alone, and the next header has its hash.
+/// The consensus state after a block. It is derived only from the blocks, and the next header contains its hash.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Tip {
-    /// The height of the last block; 0: this node has joined, and has none yet.
+    /// The height of the last block, or 0 on a joining node that has no blocks yet.
     pub height: u64,
-    /// Its id.
+    /// The id of the last block.
     pub block: Hash,
-    /// Its wall-clock time.
+    /// The wall-clock time of the last block.
     pub time_ms: u64,
-    /// Its [monotonic time](crate::bft::monotonic_time). That starts at the wall-clock time of the block that raises the level to 4.
+    /// The [monotonic time](crate::bft::monotonic_time) of the last block. It starts at the wall-clock time of the
+    /// block that raises the format level to 4.
     pub monotonic_ms: Option<u64>,
-    /// How many entries all blocks have.
+    /// The total number of log entries in all blocks.
     pub entries: u64,
-    /// Time that has passed since the last command. The next one logs it.
+    /// The time elapsed since the last command, which the next command logs.
     pub unlogged_ms: u64,
     /// The [`Header::clock_ms`] of the last block with a seal.
     pub sealed_ms: u64,
@@ -44,7 +46,7 @@ pub struct Tip {
     pub numbers: BTreeMap<NodeId, u64>,
     /// Validators whose last proposal has failed.
     pub failures: BTreeMap<NodeId, Failure>,
-    /// Members that have signed two votes for one slot.
+    /// Members that have equivocated, that is, signed two different votes for one slot.
     pub offences: BTreeMap<NodeId, Offence>,
 }
 
@@ -52,21 +54,21 @@ extended_format!(Tip {
     [height, monotonic_ms], block, time_ms, entries, unlogged_ms, sealed_ms, config, numbers, failures, offences
 });
 
-/// Why a validator is passed over as a proposer.
+/// The penalty of a validator that has failed as a proposer.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Failure {
-    /// The last height at which it is.
+    /// The last height at which the validator is skipped.
     pub until: u64,
-    /// How often in a row its proposal has failed.
+    /// The number of consecutive failed proposals.
     pub count: u32,
 }
 
-/// What is proved against a member.
+/// The proven equivocations of a member.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Offence {
-    /// At how many heights.
+    /// The number of heights with evidence.
     pub count: u64,
-    /// The proof of the last one.
+    /// The most recent evidence.
     pub last: Evidence,
 }
 
@@ -75,19 +77,19 @@ pub struct Offence {
 pub struct BlockEnd {
     /// The tip after the block.
     pub tip: Tip,
-    /// Its header.
+    /// The block header.
     pub header: Header,
-    /// The precommits by which this node has decided it.
+    /// The commit certificate with which this node decided the block.
     pub certificate: Certificate,
 }
 
-/// A decided block as the log has it.
+/// A decided block, converted to log entries.
 pub struct Logged {
-    /// The tip after it.
+    /// The tip after the block.
     pub tip: Tip,
-    /// The configuration after it, if it changes that.
+    /// The new configuration, if the block changes it.
     pub config: Option<ClusterConfig>,
-    /// Its entries.
+    /// The log entries of the block.
     pub entries: Vec<LogEntry>,
 }
 
@@ -95,7 +97,7 @@ fn lead(config: &ClusterConfig) -> Command {
     Command::Lead { node: NodeId(0), cause: Cause::NoLeader, rules: config.settings.rules.clone() }
 }
 
-/// The first block, which every member makes from the genesis: it begins the chain, and logs the settings.
+/// Builds the first block, which every member derives from the genesis. It starts the chain and logs the settings.
 pub fn first_block(config: &ClusterConfig, time_ms: u64) -> Logged {
     let header = Header { height: 1, parent: config.genesis, time_ms, ..Header::default() };
     let tip = Tip { height: 1, block: header.id(), time_ms, config: config.hash(), ..Tip::default() };
@@ -104,7 +106,7 @@ pub fn first_block(config: &ClusterConfig, time_ms: u64) -> Logged {
     Logged { tip, config: None, entries }
 }
 
-/// The entries of a block, and `tip` with them counted.
+/// Returns `tip` advanced past a block's log entries, and those entries.
 fn entries(
     mut tip: Tip,
     commands: impl Iterator<Item = bytes::Bytes>,
@@ -127,7 +129,7 @@ fn entries(
     (end.tip, bodies.into_iter().zip(first..).map(entry).collect())
 }
 
-/// The blocks among entries that begin with one. The last one may lack entries, and is left out then.
+/// Reconstructs blocks from log entries that start at a block boundary. An incomplete last block is omitted.
 pub fn blocks_of(entries: &[LogEntry]) -> Vec<(Block, Certificate)> {
     let block = |entries: &[LogEntry]| {
         let end = block_end(entries)?;
@@ -147,7 +149,7 @@ pub fn blocks_of(entries: &[LogEntry]) -> Vec<(Block, Certificate)> {
     heights.map_while(block).collect()
 }
 
-/// The end of the last block among these entries.
+/// Returns the last [`BlockEnd`] in `entries`.
 pub fn block_end(entries: &[LogEntry]) -> Option<BlockEnd> {
     entries.iter().rev().find_map(|entry| match &entry.body {
         EntryBody::Block(end) => decode(end).ok(),
@@ -156,57 +158,58 @@ pub fn block_end(entries: &[LogEntry]) -> Option<BlockEnd> {
 }
 
 impl Tip {
-    /// What the next header names as its parent.
+    /// Returns the hash that the next header uses as its parent.
     pub fn hash(&self) -> Hash {
         sha256(&[&encode(self)])
     }
 
-    /// The [`Header::clock_ms`] of the last block.
+    /// Returns the [`Header::clock_ms`] of the last block.
     pub fn clock_ms(&self) -> u64 {
         self.monotonic_ms.unwrap_or(self.time_ms)
     }
 
-    /// The last entry of the last block.
+    /// Returns the position of the last block's last entry.
     pub fn last(&self) -> Option<LogPosition> {
         let index = self.entries.checked_sub(1)?;
         Some(LogPosition { term: self.height, index })
     }
 
-    /// The number of an author's last bundle.
+    /// Returns the number of the last decided bundle from `author`.
     pub fn number_of(&self, author: NodeId) -> u64 {
         self.numbers.get(&author).copied().unwrap_or(0)
     }
 
-    /// Whether a validator is passed over as a proposer of the next height.
+    /// Returns whether `node` is skipped as a proposer at the next height.
     pub fn is_passed_over(&self, node: NodeId) -> bool {
         self.failures.get(&node).is_some_and(|failure| failure.until > self.height)
     }
 
-    /// Whether evidence is of a later height than all against its validator so far.
+    /// Returns whether `evidence` is for a decided height that is later than all recorded evidence against its
+    /// validator.
     pub fn lacks(&self, evidence: &Evidence) -> bool {
         let (slot, known) = (evidence.slot(), self.offences.get(&evidence.slot().validator));
         slot.height <= self.height && known.is_none_or(|known| known.last.slot().height < slot.height)
     }
 
-    /// The proposers of the next height's rounds, which begin again after the last one. They take turns by height; those that are passed over
-    /// come last, or a dead node would cost a round every seventh height.
+    /// Returns the proposer order for the next height, through which its rounds cycle. The order rotates with the
+    /// height. Skipped validators come last, because a dead node would otherwise cost a round in every rotation.
     pub fn proposers(&self, config: &ClusterConfig) -> Vec<NodeId> {
         let (passed, mut order): (Vec<NodeId>, Vec<NodeId>) =
             config.validators().partition(|node| self.is_passed_over(*node));
         let turn = self.height.checked_rem(order.len() as u64).unwrap_or(0);
-        order.rotate_left(usize::try_from(turn).expect("less than a length"));
+        order.rotate_left(usize::try_from(turn).expect("the remainder of a length fits in usize"));
         order.extend(passed);
         order
     }
 
-    /// Turns the next block into entries.
+    /// Converts the next block to log entries.
     ///
     /// # Panics
-    /// The block's change is not possible: then more validators have lied than may.
+    /// Panics if the block has an invalid configuration change, which implies more than f Byzantine validators.
     pub fn log(&self, config: &ClusterConfig, block: Block, certificate: Certificate) -> Logged {
         let Block { header, bodies } = block;
         let change = header.change.as_ref().map(|approved| &approved.change);
-        let changed = change.map(|change| config.changed(change).expect("a decided change is possible"));
+        let changed = change.map(|change| config.changed(change).expect("a decided change is valid"));
         let mut tip = self.clone();
         tip.note_failures(config, header.round);
         tip.unlogged_ms += header.clock_ms().saturating_sub(self.clock_ms()).min(ELAPSED_MS_MAX);
@@ -240,7 +243,7 @@ impl Tip {
         Logged { tip, config: changed, entries }
     }
 
-    /// Passes over the proposers before the one of this round, but never more than may lie.
+    /// Marks the proposers of the rounds before `round` as failed. At most f validators are skipped at a time.
     fn note_failures(&mut self, config: &ClusterConfig, round: u32) {
         let (proposers, round) = (self.proposers(config), round as usize);
         for failed in proposers.iter().take(round) {

@@ -1,4 +1,4 @@
-//! What validators sign to decide a height, and the proofs that are made of it.
+//! Proposals and votes, and the certificates and evidence built from them.
 
 use super::config::ClusterConfig;
 use super::keys::{Keys, Purpose, Signature};
@@ -10,72 +10,72 @@ use serde::{Deserialize, Serialize};
 /// The three steps of a round.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Step {
-    /// The round's proposer names a block.
+    /// The round's proposer proposes a block.
     Propose,
-    /// A validator has found it valid, and has it on disk.
+    /// A validator has validated the block and stored it durably.
     Prevote,
-    /// A validator has seen a quorum of prevotes for it.
+    /// A validator has seen a polka: a quorum of prevotes for the block.
     Precommit,
 }
 
-/// The place of a vote. BFT-1: a validator signs one vote for each.
+/// The height, round, step and validator of a vote. BFT-1: a validator signs at most one vote per slot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Slot {
-    /// The number of the block that is to be decided.
+    /// The height being decided.
     pub height: u64,
-    /// The attempt at it, from 0.
+    /// The round within the height, starting at 0.
     pub round: u32,
-    /// The step of that round.
+    /// The step within the round.
     pub step: Step,
-    /// Who votes.
+    /// The validator that casts the vote.
     pub validator: NodeId,
 }
 
 /// A proposal, a prevote or a precommit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Vote {
-    /// Its place.
+    /// The slot of the vote.
     pub slot: Slot,
-    /// The block's id; `None`: for no block in this round.
+    /// The block id, or `None` for a nil vote.
     pub block: Option<Hash>,
-    /// Of a proposal: the earlier round in which the block had a quorum of prevotes.
+    /// For a proposal, the earlier round in which the block had a polka.
     pub valid_round: Option<u32>,
 }
 
 /// A vote with the signature of its validator.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SignedVote {
-    /// What is signed.
+    /// The signed content.
     pub vote: Vote,
     /// The signature.
     pub signature: Signature,
 }
 
 impl Vote {
-    /// Signs it with this node's key.
+    /// Signs the vote with this node's key.
     pub fn signed(self, keys: &Keys) -> SignedVote {
         SignedVote { vote: self, signature: keys.sign(Purpose::Vote, &self) }
     }
 }
 
 impl SignedVote {
-    /// The place of the vote.
+    /// Returns the slot of the vote.
     pub fn slot(&self) -> Slot {
         self.vote.slot
     }
 
-    /// Whether its validator has signed it.
+    /// Returns whether the vote has a valid signature from its validator.
     pub fn is_signed(&self, keys: &Keys) -> bool {
         keys.is_signed(self.slot().validator, Purpose::Vote, &self.vote, &self.signature)
     }
 }
 
-/// Signatures of different validators, in the order of their ids.
+/// Signatures of distinct validators, ordered by id.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Signatures(pub Vec<(NodeId, Signature)>);
 
 impl Signatures {
-    /// Whether they are those of a quorum, and each one `is_right`.
+    /// Returns whether the signers form a quorum and every signature passes `is_valid`.
     pub fn are_quorum(&self, config: &ClusterConfig, mut is_right: impl FnMut(NodeId, Signature) -> bool) -> bool {
         let mut all = self.0.iter();
         self.0.len() >= config.quorum()
@@ -84,17 +84,18 @@ impl Signatures {
     }
 }
 
-/// The proof that a block is decided: the precommits of a quorum in one round.
+/// A commit certificate: a quorum of precommits in one round, which proves that a block is decided.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Certificate {
-    /// Their round.
+    /// The round of the precommits.
     pub round: u32,
-    /// Their signatures.
+    /// The signatures of the precommits.
     pub precommits: Signatures,
 }
 
 impl Certificate {
-    /// BFT-7: whether it proves this block. `config` has to be that of the block's height, and so follows from the blocks before it.
+    /// BFT-7: returns whether the certificate proves that `block` was decided at `height`. `config` must be the
+    /// configuration for that height, as derived from the preceding blocks.
     pub fn proves(
         &self,
         (height, block): (u64, Hash),
@@ -111,39 +112,39 @@ impl Certificate {
     }
 }
 
-/// Two votes of one validator for one slot. No honest node signs them.
+/// Evidence of equivocation: two conflicting votes for one slot, which no honest validator signs.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Evidence(pub SignedVote, pub SignedVote);
 
 impl Evidence {
-    /// Their place.
+    /// Returns the slot of both votes.
     pub fn slot(&self) -> Slot {
         self.0.slot()
     }
 
-    /// Whether the votes contradict each other, and both are signed.
+    /// Returns whether the votes conflict and both signatures are valid.
     pub fn is_proof(&self, keys: &Keys) -> bool {
         let Evidence(one, other) = self;
         one.slot() == other.slot() && one.vote != other.vote && one.is_signed(keys) && other.is_signed(keys)
     }
 }
 
-/// What votes prove, beside a decision.
+/// The kind of a [`Proof`]. Decisions use a [`Certificate`] instead.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ProofKind {
     /// A quorum has prevoted for one block.
     Polka,
-    /// A quorum has precommitted: the next round may begin.
+    /// A quorum has precommitted, so the next round may start.
     RoundOver,
-    /// More validators than can lie are in this round.
+    /// At least f + 1 validators have reached this round, so the receiver may skip to it.
     RoundReached,
 }
 
-/// Votes of one round, for a validator that may lack them.
+/// A set of votes from one round, for a validator that may have missed them.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Proof {
-    /// What they prove.
+    /// The fact that the votes prove.
     pub kind: ProofKind,
-    /// One of each validator at most.
+    /// The votes, at most one per validator.
     pub votes: Vec<SignedVote>,
 }

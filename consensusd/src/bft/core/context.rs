@@ -1,4 +1,5 @@
-//! Our votes and validators as Malachite's types. Its value is a block's id: the engine never sees a block.
+//! Adapts votes and validators to Malachite's traits. The consensus value is a block id, so the engine never sees a
+//! block.
 
 use crate::bft_types::keys::Signature;
 use crate::bft_types::vote::{SignedVote, Slot, Step, Vote};
@@ -21,11 +22,12 @@ pub(super) struct Height(pub(super) u64);
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct BlockId(pub(super) Hash);
 
-/// The validators, in the order in which they propose.
+/// The validator set, in proposer order.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Validators(pub(super) Arc<[Address]>);
 
-/// A vote of any step. The engine's traits return references, so that it keeps those fields in the engine's types, too.
+/// A proposal, prevote or precommit. The address and value are duplicated in the engine's types because its traits
+/// return references.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Message {
     pub(super) vote: Vote,
@@ -33,7 +35,8 @@ pub(super) struct Message {
     value: NilOrVal<BlockId>,
 }
 
-/// What the engine asks a type for, and this application does not use: parts of proposals, its own timeouts, and the encoding of signatures.
+/// Placeholder for associated types that the engine requires but Maree-DB does not use: proposal parts, timeouts and
+/// the signing scheme.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Unused;
 
@@ -117,7 +120,7 @@ impl types::Proposal<Context> for Message {
         match &self.value {
             NilOrVal::Val(id) => id,
             NilOrVal::Nil => {
-                unreachable!("a proposal without a block is dropped before the engine")
+                unreachable!("a proposal without a block is dropped before it reaches the engine")
             }
         }
     }
@@ -258,7 +261,7 @@ impl types::SigningScheme for Unused {
     type PrivateKey = Unused;
 
     fn decode_signature(bytes: &[u8]) -> Result<Signature, &'static str> {
-        mareedb_ipc::wire::decode(bytes).map_err(|_| "no signature")
+        mareedb_ipc::wire::decode(bytes).map_err(|_| "invalid signature encoding")
     }
 
     fn encode_signature(signature: &Signature) -> Vec<u8> {

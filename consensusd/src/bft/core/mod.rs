@@ -1,7 +1,7 @@
-//! Decides one height by Tendermint, with Malachite's core (ADR 39). Only this folder names that library.
+//! Runs Tendermint for one height, using Malachite's core (ADR 39). Only this folder depends on that library.
 //!
-//! It is a function from inputs to outputs, without clock, randomness or tasks. The same inputs give the same votes: so a journal of them brings
-//! it back after a crash.
+//! The engine maps inputs to outputs and uses no clock, randomness or tasks. The same inputs produce the same votes, so
+//! replaying the journal restores its state after a crash.
 
 mod context;
 
@@ -20,56 +20,57 @@ use mareedb_trust::hash::Hash;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// The library's log target. It logs each vote.
+/// The log target of Malachite, which logs every vote.
 pub const LOG_TARGET: &str = "arc_malachitebft";
 
-/// What a round waits for.
+/// The kind of a round's timeout.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Wait {
-    /// The message of this step, or those that are missing after a quorum has voted for different things.
+    /// The timeout of a step. It waits for the proposal, or for the remaining votes after a quorum has voted for
+    /// different values.
     For(Step),
-    /// Any progress. Then this node's votes are sent again.
+    /// The rebroadcast timeout. If the round makes no progress, this node resends its votes.
     Progress,
 }
 
-/// What the engine takes, and what the journal keeps.
+/// An input to the engine, as stored in the journal.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Input {
     /// A proposal, a prevote or a precommit.
     Vote(SignedVote),
-    /// A block is here, and was checked.
+    /// A proposed block was received and validated.
     Block {
-        /// The round of its proposal.
+        /// The round in which the block was proposed.
         round: u32,
-        /// Its id.
+        /// The block id.
         id: Hash,
-        /// Whether it may get votes.
+        /// Whether the block passed validation.
         is_valid: bool,
     },
-    /// Several votes.
+    /// A polka or a round certificate.
     Proof(Proof),
-    /// A round has waited long enough.
+    /// A timeout of the given round has elapsed.
     Timeout(u32, Wait),
 }
 
-/// What the engine asks for, in order.
+/// An action requested by the engine. Outputs must be processed in order.
 #[derive(Debug)]
 pub enum Output {
-    /// What follows may leave only when this is on disk.
+    /// An input to write to the journal. Later outputs may be sent only once it is durable.
     Journal(Input),
-    /// For all validators.
+    /// A proposal or vote to broadcast to all validators.
     Vote(SignedVote),
-    /// The same.
+    /// A proof to broadcast to all validators.
     Proof(Proof),
     /// The height is decided.
     Decided(Hash, Certificate),
 }
 
-/// Signs and verifies for the engine.
+/// Signs and verifies votes for the engine.
 pub trait Signer {
-    /// Signs a vote of this node.
+    /// Signs a vote with this node's key.
     fn sign(&mut self, vote: Vote) -> SignedVote;
-    /// Whether its validator has signed a vote.
+    /// Returns whether `vote` has a valid signature from its validator.
     fn is_signed(&mut self, vote: &SignedVote) -> bool;
 }
 
@@ -79,24 +80,24 @@ pub struct Core {
     effects: Effects,
 }
 
-/// Carries out what the library asks for.
+/// Executes Malachite's effects.
 struct Effects {
     validators: Validators,
-    /// How long the first round waits for its proposal.
+    /// The propose timeout of round 0.
     propose_ms: u64,
     now: u64,
     timers: BTreeMap<(u32, Wait), u64>,
-    /// The round for which this node has to make a block.
+    /// The round for which this node must build a block.
     needs_block: Option<u32>,
     outputs: Vec<Output>,
 }
 
 impl Core {
-    /// Starts a height, and takes the inputs that the journal has of it. Their [`Output::Journal`]s come again. `proposers`: all validators, in
-    /// the order in which they propose.
+    /// Starts a height and replays its journal. Replayed inputs are emitted again as [`Output::Journal`]. `proposers`
+    /// lists all validators in proposer order.
     ///
     /// # Panics
-    /// BFT-1: the inputs lead to another vote than the one among them.
+    /// Panics if the replay produces a vote that differs from the one in the journal (BFT-1).
     pub fn start(
         (height, me): (u64, NodeId),
         proposers: &[NodeId],
@@ -113,7 +114,7 @@ impl Core {
             enabled: true,
         };
         let mut core = Core {
-            // It gets nothing of later heights, and so queues nothing.
+            // The engine never receives inputs for later heights, so it needs no queue.
             state: State::new(Context, Height(height), validators.clone(), params, 0, 0),
             effects: Effects {
                 validators: validators.clone(),
@@ -124,7 +125,8 @@ impl Core {
                 outputs: Vec::new(),
             },
         };
-        // No restart, which would forget what was signed; no target time, by which the machine's clock would decide.
+        // A restart would discard the signed votes, and a target time would make the engine depend on the system clock.
+        // Use neither.
         let start =
             malachite::Input::StartHeight(Height(height), validators, false, None, VoteExtensionPolicy::Disabled);
         core.process(start, signer);
@@ -137,30 +139,30 @@ impl Core {
         core
     }
 
-    /// The present round.
+    /// Returns the current round.
     pub fn round(&self) -> u32 {
         number(self.state.round())
     }
 
-    /// Who proposes in a round.
+    /// Returns the proposer of `round`.
     pub fn proposer(&self, round: u32) -> NodeId {
         self.state.get_proposer(self.state.height(), Round::new(round)).0
     }
 
-    /// The round for which this node has to [propose](Core::propose) now. It is told once.
+    /// Returns the round in which this node must [propose](Core::propose) now. Each round is returned only once.
     pub fn take_turn(&mut self) -> Option<u32> {
         let round = self.effects.needs_block.take()?;
         (round == self.round() && self.state.driver.step_is_propose()).then_some(round)
     }
 
-    /// Proposes a block of this node.
+    /// Proposes a block that this node has built.
     pub fn propose(&mut self, id: Hash, signer: &mut dyn Signer, now: u64) {
         self.effects.now = now;
         let value = LocallyProposedValue::new(self.state.height(), self.state.round(), BlockId(id));
         self.process(malachite::Input::Propose(value), signer);
     }
 
-    /// Takes an input of this height. What is not well-formed is dropped.
+    /// Processes an input for this height. Malformed inputs are dropped.
     pub fn feed(&mut self, input: Input, signer: &mut dyn Signer, now: u64) {
         self.effects.now = now;
         if let Some(input) = self.convert(input) {
@@ -168,14 +170,14 @@ impl Core {
         }
     }
 
-    /// A timeout that is due, to be fed.
+    /// Removes and returns an elapsed timeout, which the caller passes to [`Core::feed`].
     pub fn take_timeout(&mut self, now: u64) -> Option<Input> {
         let timers = &mut self.effects.timers;
         let ((round, wait), _) = timers.extract_if(.., |_, at| *at <= now).next()?;
         Some(Input::Timeout(round, wait))
     }
 
-    /// What it has asked for since the last call.
+    /// Returns the outputs produced since the last call.
     pub fn take_outputs(&mut self) -> Vec<Output> {
         std::mem::take(&mut self.effects.outputs)
     }
@@ -184,7 +186,7 @@ impl Core {
         match run(&mut self.state, input, |effect| self.effects.carry_out(effect, signer)) {
             Ok(()) => {}
             Err(error @ malachite::Error::ReplayDivergence(..)) => panic!("BFT-1: {error}"),
-            Err(error) => tracing::warn!(%error, "the consensus engine has dropped an input"),
+            Err(error) => tracing::warn!(%error, "the consensus engine dropped an input"),
         }
     }
 
@@ -219,7 +221,7 @@ impl Core {
     }
 }
 
-#[expect(clippy::result_large_err, reason = "the library's macro returns it")]
+#[expect(clippy::result_large_err, reason = "the error type comes from the library's macro")]
 fn run(
     state: &mut State<Context>,
     input: malachite::Input<Context>,
@@ -228,7 +230,7 @@ fn run(
     malachite::process!(input: input, state: state, metrics: &(), with: effect => Ok::<_, ()>(carry_out(effect)))
 }
 
-/// Whether an honest validator could have signed a vote at this height.
+/// Returns whether an honest validator could have signed `vote` at `height`.
 fn is_well_formed(vote: &Vote, height: u64) -> bool {
     vote.slot.height == height
         && match vote.slot.step {
@@ -237,7 +239,8 @@ fn is_well_formed(vote: &Vote, height: u64) -> bool {
         }
 }
 
-/// A proof as the engine takes it, if it has the votes that its kind needs. The engine asks for their signatures only if they tell it something new.
+/// Converts a proof to an engine input, if it has the votes that its kind requires. The engine verifies the signatures
+/// only if the proof carries new information.
 fn to_certificate(proof: &Proof, height: Height, all: &Validators) -> Option<malachite::Input<Context>> {
     let first = proof.votes.first()?.vote;
     let fits = |vote: &Vote| match (proof.kind, vote.slot.step) {
@@ -297,7 +300,8 @@ fn timer(timeout: types::Timeout) -> (u32, Wait) {
     (number(timeout.round), wait)
 }
 
-/// How long a round waits. Each one waits half as long again as the first, so that in the end a slow network is enough.
+/// Returns the duration of a timeout. Step timeouts grow by half of their initial value each round, so that even a slow
+/// network eventually meets them.
 pub fn timeout_ms(propose_ms: u64, round: u32, wait: Wait) -> u64 {
     let grown = propose_ms * (2 + u64::from(round.min(200))) / 2;
     match wait {
@@ -312,7 +316,7 @@ fn verify(proof: &Proof, signer: &mut dyn Signer) -> Result<(), CertificateError
     is_signed.then_some(()).ok_or(CertificateError::VerificationError(None))
 }
 
-/// An input of the library as the journal keeps it.
+/// Converts a Malachite input to its journal representation.
 fn journaled(input: malachite::Input<Context>) -> Input {
     match input {
         malachite::Input::Vote(signed) | malachite::Input::Proposal(signed) => Input::Vote(from_engine(&signed)),
@@ -324,7 +328,7 @@ fn journaled(input: malachite::Input<Context>) -> Input {
             let (round, wait) = timer(timeout);
             Input::Timeout(round, wait)
         }
-        other => unreachable!("BFT-2: the journal has no place for {other:?}"),
+        other => unreachable!("BFT-2: the journal cannot store {other:?}"),
     }
 }
 
@@ -341,7 +345,8 @@ impl Effects {
                 resume.resume_with(())
             }
             Effect::CancelTimeout(timeout, resume) => {
-                // A round certificate cancels this one, too, and then nothing would be sent again in a round that waits for a lost vote.
+                // Keep the rebroadcast timer. A round certificate would cancel it, and a round that waits for a lost
+                // vote would then never resend anything.
                 if timeout.kind != TimeoutKind::Rebroadcast {
                     self.timers.remove(&timer(timeout));
                 }
@@ -389,9 +394,9 @@ impl Effects {
             Effect::VerifyRoundCertificate(certificate, _, _, resume) => {
                 resume.resume_with(verify(&round_proof(&certificate), signer))
             }
-            // Only of one that the engine has made, from votes that were verified.
+            // The engine built this certificate itself, from verified votes.
             Effect::VerifyCommitCertificate(_, _, _, resume) => resume.resume_with(Ok(())),
-            // A proposal is always sent with its block, and evidence is found outside.
+            // Proposals are always sent with their block, and evidence is collected outside the engine.
             Effect::StartRound(.., resume) | Effect::RestreamProposal(.., resume) | Effect::Finalize(.., resume) => {
                 resume.resume_with(())
             }
@@ -399,13 +404,13 @@ impl Effects {
             | Effect::CertRejectedSyncValue(..)
             | Effect::VerifyExtendedCommitCertificate(..)
             | Effect::ExtendVote(..)
-            | Effect::VerifyVoteExtension(..)) => unreachable!("no input leads to {other:?}"),
+            | Effect::VerifyVoteExtension(..)) => unreachable!("unexpected effect: {other:?}"),
         }
     }
 }
 
 impl Input {
-    /// The slot of the vote, if it is one.
+    /// Returns the slot if this input is a vote.
     pub fn slot(&self) -> Option<Slot> {
         match self {
             Input::Vote(signed) => Some(signed.slot()),

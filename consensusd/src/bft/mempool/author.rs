@@ -1,6 +1,6 @@
-//! The commands of this node's own gateway: gathered into bundles, and followed until a block has them or none can.
+//! Bundles the commands from this node's gateway, and tracks each bundle until a block includes it or no block can.
 //!
-//! BFT-10: a node bundles nothing else. What peers forward is refused by gatewayd.
+//! BFT-10: a node bundles only its own commands. gatewayd rejects commands that peers forward.
 
 use super::pool::{AUTHOR_BUNDLES_MAX, AUTHOR_BYTES_MAX};
 use crate::bft::validation::{Judge, Refusal};
@@ -16,22 +16,22 @@ use mareedb_ipc::world::{Failpoint, failpoint};
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-/// Bytes after which a bundle gets no more commands.
+/// Size above which no more commands are added to a bundle.
 const BUNDLE_BYTES: usize = 256 << 10;
 
-/// Bytes of commands that may wait for a bundle.
+/// Maximum total size of the commands that wait to be bundled.
 const WAITING_BYTES_MAX: usize = 8 << 20;
-/// A bundle is valid for so long, and for the allowed offset of clocks before and after that.
+/// Validity period of a bundle. It is extended at both ends by the maximum clock offset.
 const VALID_MS: u64 = 1_000;
-/// An open bundle is sent again so long after its last copy should have arrived.
+/// Delay before a pending bundle is resent, counted from when its last transmission should have arrived.
 const RESEND_MS: u64 = 200;
-/// After so long without a block that tells its fate, its outcome counts as unknown.
+/// Time after which the outcome of a bundle that is still pending is reported as unknown.
 const OPEN_MS_MAX: u64 = 10_000;
 
-/// A bundle crosses links as itself and in a proposal, and perhaps in a second one.
+/// Number of network transfers to allow for a bundle: by itself, in a proposal, and possibly in a second proposal.
 const CROSSINGS: u64 = 3;
 
-/// A bundle that may still get into a block.
+/// A bundle that may still be included in a block.
 struct Open {
     bundle: Bundle,
     calls: Vec<Call>,
@@ -45,13 +45,13 @@ impl Open {
     }
 }
 
-/// This node's commands.
+/// This node's queued commands and pending bundles.
 pub(crate) struct Author {
     me: NodeId,
     replies: Arc<GatewayReplies>,
     waiting: VecDeque<Proposal>,
     waiting_bytes: usize,
-    /// Since when some wait.
+    /// The time since which commands have been waiting.
     waiting_since: u64,
     open: Vec<Open>,
     last_number: u64,
@@ -70,7 +70,7 @@ impl Author {
         }
     }
 
-    /// Takes a command. Its call is answered once.
+    /// Queues a command. Its call receives exactly one response.
     pub(crate) fn add(&mut self, proposal: Proposal, now: u64) {
         if self.waiting_bytes >= WAITING_BYTES_MAX {
             return self.replies.proposed(proposal.call, Err(ConsensusError::Overloaded));
@@ -82,7 +82,7 @@ impl Author {
         self.waiting.push_back(proposal);
     }
 
-    /// Since when commands wait for a bundle; `None`: none does.
+    /// Returns the time since which commands have been waiting, or `None` if the queue is empty.
     pub(crate) fn waiting_since(&self) -> Option<u64> {
         (!self.waiting.is_empty()).then_some(self.waiting_since)
     }
@@ -93,14 +93,15 @@ impl Author {
         Some(proposal)
     }
 
-    /// Makes the next bundle of what waits, unless the others' pools would have no room for it. `clock_ms`: the wall clock.
+    /// Builds the next bundle from the queued commands, unless it would not fit in the peers' mempools. `clock_ms` is
+    /// the wall-clock time.
     pub(crate) fn bundle(&mut self, judge: Judge<'_>, clock_ms: u64, now: u64) -> Option<Bundle> {
         let open_bytes: usize = self.open.iter().map(|open| open.bundle.body.0.len()).sum();
         if self.waiting.is_empty() || self.open.len() >= AUTHOR_BUNDLES_MAX / 2 || open_bytes >= AUTHOR_BYTES_MAX / 2 {
             return None;
         }
         let (time_ms, offset_ms) = (clock_ms.max(judge.tip.time_ms), judge.config.settings.clock_offset_ms);
-        // Only a bundle with a single command has more than `BUNDLE_BYTES`.
+        // A bundle exceeds `BUNDLE_BYTES` only if it holds a single command.
         let large_bytes = self.waiting.front().map(|first| first.command.len()).filter(|bytes| *bytes > BUNDLE_BYTES);
         let valid_ms = VALID_MS + large_bytes.map_or(0, transfer_ms);
         let (from_ms, until_ms) = (time_ms.saturating_sub(offset_ms), time_ms + valid_ms + offset_ms);
@@ -139,8 +140,10 @@ impl Author {
         Some(bundle)
     }
 
-    /// Takes a decided block, whose entries begin at `index`, and the tip after it. Returns the calls that it has, with the indexes of their
-    /// entries. Those that no later block can have are refused: that is certain, and the gateway asks again.
+    /// Handles a decided block whose entries start at `index`. `tip` is the tip after the block.
+    ///
+    /// Returns the calls that the block includes, with their log indexes. Calls that no later block can include are
+    /// rejected: they certainly had no effect, and the gateway retries them.
     pub(crate) fn decided(&mut self, header: &Header, mut index: u64, tip: &Tip) -> Vec<(u64, Call)> {
         let mut decided = Vec::new();
         for signed in &header.bundles {
@@ -162,17 +165,18 @@ impl Author {
         }
     }
 
-    /// Whether a block of this time would end an open bundle.
+    /// Returns whether a block with time `time_ms` would expire a pending bundle.
     pub(crate) fn has_outdated(&self, time_ms: u64) -> bool {
         self.open.iter().any(|open| open.bundle.signed.head.until_ms < time_ms)
     }
 
-    /// To be called when blocks were passed over, or no more will come: any of them may have an open bundle.
+    /// Fails all pending bundles with an unknown outcome. Must be called when this node skips blocks or stops receiving
+    /// them, because any unseen block may include a pending bundle.
     pub(crate) fn lose_track(&mut self) {
         self.give_up(|_| true, &ConsensusError::Uncertain);
     }
 
-    /// Refuses the commands that are late, and returns the bundles that have to be sent again.
+    /// Rejects the commands whose deadline has passed, and returns the bundles to resend.
     pub(crate) fn tick(&mut self, now: u64) -> Vec<Bundle> {
         while self.waiting.front().is_some_and(|first| first.until.is_over() && !failpoint(Failpoint::LateProposed))
             && let Some(late) = self.take_waiting()
@@ -194,13 +198,13 @@ impl Author {
 
 fn too_large(bytes: usize, most: usize) -> ConsensusError {
     ConsensusError::TooLarge(format!(
-        "the command has {bytes} bytes, and a block takes at most {most}: raise limits.request_bytes_max, ipc.log_ring_bytes and ipc.peer_ring_bytes on all nodes"
+        "the command is {bytes} bytes, but a block holds at most {most}: raise limits.request_bytes_max, ipc.log_ring_bytes and ipc.peer_ring_bytes on all nodes"
     ))
 }
 
 fn refused(refusal: Refusal) -> ConsensusError {
     match refusal {
         Refusal::Forbidden(why) => ConsensusError::Forbidden(why),
-        Refusal::Malformed(what) => ConsensusError::Refused(format!("no validator would take {what}")),
+        Refusal::Malformed(what) => ConsensusError::Refused(format!("the validators would reject {what}")),
     }
 }

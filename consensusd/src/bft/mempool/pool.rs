@@ -1,4 +1,5 @@
-//! The pool: bundles that are checked and wait for a block. Each author sends its own to all, so that whoever proposes has them.
+//! The mempool: validated bundles that wait for a block. Each author broadcasts its bundles, so that every proposer has
+//! them.
 
 use crate::bft::validation::is_due;
 use crate::bft_types::block::{BUNDLES_MAX, Body, Bundle, BundleHead, COMMANDS_MAX, SignedBundleHead, transfer_ms};
@@ -6,16 +7,16 @@ use crate::bft_types::tip::Tip;
 use mareedb_ipc::wire::NodeId;
 use mareedb_ipc::world::{Failpoint, failpoint};
 
-/// Bytes after which a proposer adds no more bundles.
+/// Block size at which a proposer stops adding bundles.
 const BLOCK_BYTES: usize = 1 << 20;
-/// BFT-14: bundles of one author. An honest one has half as many open.
+/// BFT-14: maximum number of bundles per author. An honest author has at most half as many pending.
 pub(crate) const AUTHOR_BUNDLES_MAX: usize = 8;
-/// Bytes of one author after which no more are taken.
+/// Total size of an author's bundles at which no more are accepted.
 pub(crate) const AUTHOR_BYTES_MAX: usize = 2 << 20;
-/// A bundle is dropped after so long, whatever the clocks say. Its author sends it again if it is still open.
+/// Time after which a bundle is evicted, regardless of wall clocks. Its author resends it if it is still pending.
 const KEPT_MS: u64 = 3_000;
 
-/// The bundles in the order of their arrival, each with its time.
+/// The bundles in arrival order, each with its arrival time.
 #[derive(Default)]
 pub(crate) struct Pool(Vec<(Bundle, u64)>);
 
@@ -28,7 +29,7 @@ impl Pool {
         self.0.iter().map(|(bundle, _)| bundle)
     }
 
-    /// How long the largest bundle that a block of this time may have takes over a slow link.
+    /// Returns how long the largest bundle that is eligible at `time_ms` takes to cross a slow link.
     pub(crate) fn transfer_ms(&self, tip: &Tip, time_ms: u64) -> u64 {
         let due = self.bundles().filter(|it| is_due(&it.signed.head, tip.number_of(it.signed.head.author), time_ms));
         transfer_ms(due.map(|bundle| bundle.body.0.len()).max().unwrap_or(0))
@@ -38,12 +39,12 @@ impl Pool {
         self.bundles().filter(move |bundle| bundle.signed.head.author == author)
     }
 
-    /// Whether it has this bundle.
+    /// Returns whether the pool contains this bundle.
     pub(crate) fn has(&self, signed: &SignedBundleHead, body: &Body) -> bool {
         self.bundles().any(|bundle| bundle.signed == *signed && bundle.body == *body)
     }
 
-    /// Whether a bundle is worth checking: it is new, and its author has room.
+    /// Returns whether a bundle is worth validating: it is new, and its author is within its limits.
     pub(crate) fn wants(&self, signed: &SignedBundleHead, tip: &Tip) -> bool {
         let (head, own) = (&signed.head, self.of(signed.head.author));
         let bytes: usize = own.clone().map(|bundle| bundle.body.0.len()).sum();
@@ -58,8 +59,8 @@ impl Pool {
         self.0.push((bundle, now));
     }
 
-    /// The bundles for a block of this time with so much room. The authors take turns, from the proposer on, so that none can keep another one
-    /// out (BFT-14).
+    /// Selects up to `capacity` bytes of bundles for a block with time `time_ms`. Authors are served round-robin,
+    /// starting with the proposer, so that none can starve another (BFT-14).
     pub(crate) fn choose(&self, proposer: NodeId, tip: &Tip, time_ms: u64, room: usize) -> Vec<&Bundle> {
         let is_due = |bundle: &&Bundle| is_due(&bundle.signed.head, tip.number_of(bundle.signed.head.author), time_ms);
         let mut due: Vec<&Bundle> = self.bundles().filter(is_due).collect();
@@ -72,7 +73,7 @@ impl Pool {
         due.retain(|bundle| {
             let head = &bundle.signed.head;
             let more = (bytes + head.bytes(&bundle.body), commands + head.commands as usize);
-            // A later bundle of its author would end it.
+            // Once a bundle is skipped, skip its author's later ones too: including one would invalidate it.
             if bytes >= BLOCK_BYTES || more.0 > room || more.1 > COMMANDS_MAX || left_out.contains(&head.author) {
                 left_out.push(head.author);
                 return false;
@@ -84,7 +85,7 @@ impl Pool {
         due
     }
 
-    /// Drops the bundles that no later block can have, and those that are old.
+    /// Evicts the bundles that no later block can include, and those past their retention time.
     pub(crate) fn advance(&mut self, tip: &Tip, now: u64) {
         self.0.retain(|(Bundle { signed, body }, at)| {
             let (head, kept_ms) = (&signed.head, KEPT_MS + transfer_ms(body.0.len()));
@@ -92,7 +93,7 @@ impl Pool {
         });
     }
 
-    /// Drops the bundles that another configuration does not allow.
+    /// Evicts the bundles that are no longer valid after a configuration change.
     pub(crate) fn retain(&mut self, is_valid: impl Fn(&Bundle) -> bool) {
         self.0.retain(|(bundle, _)| is_valid(bundle));
     }

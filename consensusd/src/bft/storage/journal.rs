@@ -1,7 +1,8 @@
-//! The journal: what this validator has seen and signed at the height that is open. It is a log of storaged without a state machine.
+//! The journal: a write-ahead log of what this validator has received and signed at the current height. storaged stores
+//! it as a log without a state machine.
 //!
-//! BFT-2: no vote leaves before the journal has it on disk, with all that has led to it. Others' votes are written only when one of this node
-//! follows from them, so that a height takes two writes.
+//! BFT-2: a vote is sent only after it is durable, together with all inputs that led to it. Peers' votes are written
+//! only when they lead to a vote of this node, so a height needs two writes.
 
 use super::{Storage, entry_bytes};
 use crate::bft::core::Input;
@@ -15,22 +16,23 @@ use mareedb_ipc::world::{Failpoint, failpoint};
 use serde::{Deserialize, Serialize};
 use std::collections::VecDeque;
 
-/// The entries of decided heights are purged every so many heights.
+/// Interval, in heights, at which the entries of decided heights are purged.
 const PURGE_HEIGHTS: u64 = 16;
 
-/// An entry of the journal. Its term is its height.
+/// A journal entry. Its height is stored as the log term.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Entry {
-    /// An input of the engine.
+    /// An input to the engine.
     Input(Input),
-    /// BFT-5: a valid block with the round of its proposal, in the place of [`Input::Block`]. So who prevotes has the whole block on disk.
+    /// BFT-5: a valid block and the round of its proposal. It replaces [`Input::Block`], so that a validator has the
+    /// whole block on disk before it prevotes.
     Block(u32, Box<Block>),
 }
 
-/// The entries of one height among those of the journal.
+/// Decodes the journal entries of `height`.
 ///
 /// # Errors
-/// One of them cannot be read.
+/// Returns an error if one of them cannot be decoded.
 pub(crate) fn entries_of(height: u64, entries: &[LogEntry]) -> Result<Vec<Entry>, String> {
     let of_height =
         entries.iter().filter(|entry| entry.position.term == height && !failpoint(Failpoint::JournalForgotten));
@@ -39,21 +41,21 @@ pub(crate) fn entries_of(height: u64, entries: &[LogEntry]) -> Result<Vec<Entry>
         _ => None,
     };
     of_height
-        .map(|entry| decode(entry).ok_or_else(|| format!("entry {} of the journal cannot be read", entry.position)))
+        .map(|entry| decode(entry).ok_or_else(|| format!("cannot decode journal entry {}", entry.position)))
         .collect()
 }
 
-/// The end of the journal, and the messages that wait for it.
+/// The tail of the journal, and the messages that wait for it to become durable.
 pub(crate) struct Journal {
-    /// Its last entry that is queued for storaged.
+    /// The last entry queued for storaged.
     last: Option<LogPosition>,
-    /// Bytes of the largest append.
+    /// Maximum size of one append.
     append_bytes: usize,
-    /// Entries behind that one, with their height. No message has followed from them yet.
+    /// The entries after `last`, with their heights. They are written once a message depends on them.
     unwritten: Vec<(u64, Entry)>,
-    /// Messages that have followed from them.
+    /// Messages held since the last flush.
     fresh: Vec<(To, Message)>,
-    /// Each with the mark that has to be durable.
+    /// Flushed messages, each with the storage mark that must be durable before it is sent.
     held: VecDeque<(u64, To, Message)>,
 }
 
@@ -66,12 +68,12 @@ impl Journal {
         self.unwritten.push((height, entry));
     }
 
-    /// Sends a message once all that is recorded or queued so far is durable.
+    /// Holds a message until everything recorded or queued so far is durable.
     pub(crate) fn hold(&mut self, to: To, message: Message) {
         self.fresh.push((to, message));
     }
 
-    /// Queues what is recorded, if a message waits for it.
+    /// Queues the recorded entries for writing, if a message is waiting for them.
     pub(crate) fn flush(&mut self, storage: &mut Storage) {
         if self.fresh.is_empty() {
             return;
@@ -93,27 +95,29 @@ impl Journal {
         }
         let mark = storage.mark();
         for (to, message) in self.fresh.drain(..) {
-            // What is sent again while the disk stalls waits once.
+            // Deduplicate messages that are resent while the disk is stalled.
             if !self.held.iter().any(|held| (&held.1, &held.2) == (&to, &message)) {
                 self.held.push_back((mark, to, message));
             }
         }
     }
 
-    /// The next message that may leave.
+    /// Returns the next message that is safe to send.
     pub(crate) fn release(&mut self, storage: &Storage) -> Option<(To, Message)> {
         let is_free =
             |(mark, ..): &mut (u64, To, Message)| storage.is_durable(*mark) || failpoint(Failpoint::SentBeforeDurable);
         self.held.pop_front_if(is_free).map(|(_, to, message)| (to, message))
     }
 
-    /// To be called before the entries of a decided block are queued: its certificate may have a precommit of this node that is not written yet.
+    /// Finishes the current height. Must be called before a decided block is queued, because its certificate may
+    /// contain a precommit of this node that is not written yet.
     pub(crate) fn end_height(&mut self, storage: &mut Storage) {
         self.flush(storage);
         self.unwritten.clear();
     }
 
-    /// To be called after that. The ring keeps the order, so that the block is on disk when its journal is gone.
+    /// Periodically purges the journal. Must be called after the decided block is queued. The ring preserves order, so
+    /// the block is durable before its journal entries are removed.
     pub(crate) fn purge(&self, height: u64, storage: &mut Storage) {
         if let Some(upto) = self.last.filter(|_| height.is_multiple_of(PURGE_HEIGHTS)) {
             storage.write(ToStorage::Purge { group: JOURNAL, upto });

@@ -1,7 +1,8 @@
-//! The way to storaged: one ordered queue of writes, and behind it one of entries to apply. The main loop waits for neither.
+//! The validator's interface to storaged: an ordered write queue, followed by an apply queue. The main loop blocks on
+//! neither.
 //!
-//! storaged begins a request only when all that is before it in the ring is durable. So a client's answer, which comes from applying, and a
-//! block that is read for another node, are on this node's disk.
+//! storaged starts a request only when everything before it in the ring is durable. A block is therefore on this node's
+//! disk before a client receives its outcome or a peer fetches it.
 
 pub mod journal;
 pub mod recovery;
@@ -22,42 +23,42 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use tokio::sync::{mpsc, oneshot};
 
-/// What an operation or an entry counts beside its payload.
+/// Estimated overhead of an operation or entry, in addition to its payload.
 const EXTRA_BYTES: usize = 32;
 
 enum Write {
-    /// With the bytes of all operations up to its end.
+    /// An operation, and the cumulative size of all operations up to and including it.
     Operation(ToStorage, u64),
-    /// Called when all before it is in the ring.
+    /// A callback that runs once all earlier operations are in the ring.
     Then(Box<dyn FnOnce() + Send>),
 }
 
 enum Apply {
-    /// With the calls that get the outcomes, by index.
+    /// Applies the log up to a position. The calls receive the outcomes at their indexes.
     Upto(LogPosition, Vec<(u64, Call)>),
     /// A request that sees the state between two blocks.
     Between(StorageRequest, oneshot::Sender<StorageAnswer>),
 }
 
-/// Both queues.
+/// The write queue and the apply queue.
 pub(crate) struct Storage {
     link: Arc<LogLink>,
     writes: mpsc::UnboundedSender<Write>,
     applies: mpsc::UnboundedSender<Apply>,
-    /// Bytes of all operations so far.
+    /// Cumulative size of all queued operations.
     queued: u64,
-    /// The same of those that are on disk.
+    /// Cumulative size of all durable operations.
     durable: Arc<AtomicU64>,
     applied: Arc<Mutex<Option<LogPosition>>>,
 }
 
-/// Bytes of entries, about.
+/// Returns the approximate size of `entries`.
 pub(super) fn entry_bytes(entries: &[LogEntry]) -> usize {
     entries.iter().map(|entry| entry.body.payload_bytes() + EXTRA_BYTES).sum()
 }
 
 impl Storage {
-    /// Starts the tasks behind the queues. They end when this is dropped.
+    /// Spawns the tasks that drain the queues. They exit when the `Storage` is dropped.
     pub(super) fn start(io: &Io) -> Storage {
         let (writes, to_write) = mpsc::unbounded_channel();
         let (applies, to_apply) = mpsc::unbounded_channel();
@@ -84,22 +85,22 @@ impl Storage {
         let _ = self.writes.send(Write::Operation(operation, self.queued));
     }
 
-    /// The end of all operations so far, for [`Storage::is_durable`].
+    /// Returns a mark that covers all operations queued so far, for [`Storage::is_durable`].
     pub(super) fn mark(&self) -> u64 {
         self.queued
     }
 
-    /// Whether all operations before the mark are on disk.
+    /// Returns whether all operations before `mark` are durable.
     pub(super) fn is_durable(&self, mark: u64) -> bool {
         self.durable.load(Ordering::Relaxed) >= mark
     }
 
-    /// Whether so much waits for the disk that no more blocks are taken.
+    /// Returns whether the write backlog is too large to accept more blocks.
     pub(super) fn is_congested(&self) -> bool {
         self.queued - self.durable.load(Ordering::Relaxed) > self.link.capacity()
     }
 
-    /// The last entry that storaged has applied.
+    /// Returns the last entry that storaged has applied.
     pub(super) fn applied(&self) -> Option<LogPosition> {
         *self.applied.lock()
     }
@@ -113,12 +114,12 @@ impl Storage {
         self.then(move || drop(applies.send(apply)));
     }
 
-    /// Has the entries that are queued applied, and answers the calls with the outcomes at their indexes.
+    /// Applies the queued entries up to `upto`, and responds to each call with the outcome at its index.
     pub(super) fn apply(&self, upto: LogPosition, calls: Vec<(u64, Call)>) {
         self.then_apply(Apply::Upto(upto, calls));
     }
 
-    /// A request that is made when all that is queued is applied. Nothing more is applied before its answer.
+    /// Sends a request once all queued entries are applied. No further entries are applied until it completes.
     pub(super) fn between_blocks(
         &self,
         request: StorageRequest,
@@ -128,7 +129,8 @@ impl Storage {
         async move { answer.await.ok() }
     }
 
-    /// Reads the group's log from an index on, with what is queued now. At least one entry, if the log has that index.
+    /// Reads the group's log starting at `from`, including entries that are still queued. Returns at least one entry if
+    /// the log contains that index.
     pub(super) fn read(&self, from: u64, to: u64, max_bytes: usize) -> impl Future<Output = Vec<LogEntry>> + use<> {
         let (reply, is_in_ring) = oneshot::channel();
         self.then(move || {
@@ -142,7 +144,7 @@ impl Storage {
     }
 }
 
-/// Reads entries in as many requests as it takes, until they have about so many bytes or the log ends.
+/// Reads about `bytes` bytes of entries, or up to the end of the log, in as many requests as needed.
 pub(super) async fn read_log(
     link: &LogLink,
     group: mareedb_ipc::wire::GroupId,
@@ -192,7 +194,7 @@ async fn apply(
             Apply::Between(request, reply) => drop(reply.send(session.request(request).await)),
             Apply::Upto(mut upto, calls) => {
                 let mut calls: BTreeMap<u64, Call> = calls.into_iter().collect();
-                // All blocks that wait are applied at once.
+                // Apply all waiting blocks in one batch.
                 while let Ok(more) = applies.try_recv() {
                     let Apply::Upto(end, more_calls) = more else {
                         next = Some(more);
@@ -204,9 +206,10 @@ async fn apply(
                 let answer = |call, outcome| replies.proposed(call, Ok(outcome));
                 match apply_upto(&session, GROUP, upto, &mut calls, answer).await {
                     Ok(()) => *applied.lock() = Some(upto),
-                    Err(why) => tracing::error!(%upto, why, "decided blocks are not applied"),
+                    Err(why) => tracing::error!(%upto, why, "failed to apply decided blocks"),
                 }
-                // As in quarantine. The gateway sends them again, with the same identity.
+                // These calls have no outcome, for example in quarantine. The gateway retries them with the same
+                // identity.
                 for call in calls.into_values() {
                     replies.proposed(call, Err(ConsensusError::Uncertain));
                 }

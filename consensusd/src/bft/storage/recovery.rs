@@ -1,4 +1,4 @@
-//! The node records of BFT mode, and the start of a validator from them, its log and its journal.
+//! Restores a validator from its recovery record, log and journal.
 
 use super::journal::{Entry, entries_of};
 use super::read_log;
@@ -14,22 +14,23 @@ use mareedb_ipc::wire::{GroupId, LogPosition, NodeId, encode};
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 
-/// Name of the record with [`Anchors`].
+/// Name of the node record that stores the [`RecoveryRecord`].
 pub const ANCHORS: &str = "bft";
 
-/// What a start needs beside the log. It is saved before the log changes, with what holds before and after that, so that a crash may leave either.
+/// The state that recovery needs in addition to the log. It is saved before the log changes and describes both the old
+/// and the new state, because a crash may leave either.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Anchors {
-    /// Configurations. The tip has the hash of one of them.
+    /// Candidate configurations. The tip identifies one of them by its hash.
     pub configs: Vec<ClusterConfig>,
-    /// Tips, for a log that has no entries: after a snapshot or a rebuild, or of a node that joins.
+    /// Candidate tips for an empty log: after a snapshot or a rebuild, or on a joining node.
     pub tips: Vec<Tip>,
     /// BFT-3: this node signs nothing up to this height.
     pub abstains_until: u64,
 }
 
 impl Anchors {
-    /// Those of a node that has no block yet.
+    /// Creates the record of a node that has no blocks yet.
     pub fn first(config: ClusterConfig) -> Anchors {
         let tip = Tip { config: config.hash(), ..Tip::default() };
         Anchors { configs: vec![config], tips: vec![tip], abstains_until: 0 }
@@ -41,32 +42,32 @@ impl Anchors {
     }
 }
 
-/// What a validator starts from.
+/// The inputs for restoring a validator.
 pub struct Start {
     /// This node.
     pub me: NodeId,
-    /// As they are saved, or are to be.
+    /// The saved recovery record, or the one to save on the first start.
     pub anchors: Anchors,
-    /// Set if this node has formed the cluster, and so makes the first block itself (MEM-7).
+    /// The genesis, if this node is an initial member and therefore builds the first block itself (MEM-7).
     pub genesis: Option<Genesis>,
     /// The group's log, if there is one.
     pub log: Option<ReplicaState>,
     /// The journal, if there is one.
     pub journal: Option<ReplicaState>,
-    /// The log lane.
+    /// The log channel to storaged.
     pub link: Arc<LogLink>,
 }
 
-/// What the disk holds of a validator.
+/// A validator's state as restored from disk.
 pub struct Restored {
     pub(crate) me: NodeId,
     pub(crate) config: ClusterConfig,
     pub(crate) tip: Tip,
     pub(crate) abstains_until: u64,
-    /// The first index that the log has.
+    /// The first index of the log.
     pub(crate) first: u64,
     pub(crate) journal_last: Option<LogPosition>,
-    /// Of the height after the tip.
+    /// The journal entries of the height after the tip.
     pub(crate) journal: Vec<Entry>,
 }
 
@@ -75,7 +76,7 @@ fn after(position: Option<LogPosition>) -> u64 {
 }
 
 impl Start {
-    /// The indexes of a log's entries, and its last position. It is created if there is none.
+    /// Returns the index range and last position of a log. Creates the log if it does not exist.
     async fn open(&self, group: GroupId, state: Option<&ReplicaState>) -> (std::ops::Range<u64>, Option<LogPosition>) {
         let Some(state) = state else {
             let (replica, range) = (InitialCluster::replica(GROUP, self.me), KeyRange::whole());
@@ -85,10 +86,10 @@ impl Start {
         (after(state.purged)..after(state.last), state.last)
     }
 
-    /// Reads the tip and the journal. At the first start it writes the first block.
+    /// Reads the tip and the journal. On the first start, writes the first block.
     ///
     /// # Errors
-    /// Records and logs do not fit each other.
+    /// Returns an error if the records and logs are inconsistent.
     pub async fn restore(self) -> Result<Restored, String> {
         if self.log.is_none() {
             self.link.send_durably(&self.anchors.save()).await;
@@ -105,15 +106,15 @@ impl Start {
             let logged = block_end(&read_log(&self.link, GROUP, ends, usize::MAX).await).map(|end| end.tip);
             let mut tips = logged.into_iter().chain(self.anchors.tips);
             tips.find(|tip| tip.last() == last)
-                .ok_or_else(|| format!("no block ends where the log does, at {last:?}"))?
+                .ok_or_else(|| format!("the log ends at {last:?}, which is not the end of a known block"))?
         };
         let mut configs = self.anchors.configs.into_iter();
         let config = configs
             .find(|config| config.hash() == tip.config)
-            .ok_or("the configuration of the last block is not saved")?;
+            .ok_or("the configuration of the last block is missing from the recovery record")?;
         let read = read_log(&self.link, JOURNAL, journal.clone(), usize::MAX).await;
         if read.len() as u64 != journal.end - journal.start {
-            return Err("BFT-2: the journal cannot be read to its end".into());
+            return Err("BFT-2: cannot read the complete journal".into());
         }
         let journal = entries_of(tip.height + 1, &read)?;
         Ok(Restored {

@@ -1,27 +1,29 @@
-//! Whom a node that is behind asks for blocks. It believes their certificates only, so that a liar can do no more than waste its time.
+//! Selects the peer from which a lagging node fetches blocks. The node trusts only commit certificates, so a Byzantine
+//! peer can delay it but cannot corrupt its state.
 
 use crate::bft::peers::Peers;
 use mareedb_ipc::wire::NodeId;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// A node that is a little behind waits so long: the votes that it lacks are on their way.
+/// Delay before a slightly lagging node fetches blocks, because the missing votes are probably in flight.
 const PATIENCE_MS: u64 = 30;
-/// The time limit of the first request. It doubles while nobody answers within it, up to the second value.
+/// The initial and the maximum request timeout. The timeout grows exponentially while requests time out.
 const LIMIT_MS: (u64, u64) = (200, 6_400);
-/// Who has not given what it claimed is not asked for so many times that limit.
+/// Backoff for a peer that failed to deliver the blocks it claimed, as a multiple of the initial timeout.
 const PAUSE_LIMITS: u64 = 10;
 
 #[derive(Default)]
 pub(crate) struct Fetch {
-    /// Since when somebody claims a block that this node lacks.
+    /// The time since which a peer has claimed a block that this node is missing.
     behind_since: Option<u64>,
-    /// Who was asked, and when.
+    /// The peer and send time of the request in flight.
     open: Option<(NodeId, u64)>,
     last_asked: Option<NodeId>,
-    /// Requests in a row without an answer.
+    /// The number of consecutive timeouts.
     misses: u32,
     paused_until: BTreeMap<NodeId, u64>,
-    /// Those whose logs have passed this node. A block of another one changes nothing about that: a liar could send one now and then.
+    /// Peers that have purged the blocks that this node needs. A block from another peer does not clear the set,
+    /// because a Byzantine node could trickle blocks.
     pub(crate) purged: BTreeSet<NodeId>,
 }
 
@@ -30,7 +32,8 @@ impl Fetch {
         (LIMIT_MS.0 << (self.misses / 3).min(8)).min(LIMIT_MS.1)
     }
 
-    /// The node to ask now. They take turns. `is_far`: no votes that are on their way will help.
+    /// Returns the peer to fetch from now, in round-robin order. `is_far` means that votes in flight will not let this
+    /// node catch up.
     pub(crate) fn next(&mut self, height: u64, peers: &Peers, is_far: bool, now: u64) -> Option<NodeId> {
         if let Some((node, _)) = self.open.filter(|(_, at)| now >= at + self.limit_ms()) {
             self.misses += 1;
@@ -48,7 +51,7 @@ impl Fetch {
         Some(node)
     }
 
-    /// A node has answered with blocks that are proved.
+    /// Records that `node` delivered blocks with valid certificates.
     pub(crate) fn served(&mut self, node: NodeId) {
         self.open.take_if(|(asked, _)| *asked == node);
         self.paused_until.remove(&node);
@@ -56,13 +59,13 @@ impl Fetch {
         self.misses = 0;
     }
 
-    /// A node has given nothing.
+    /// Records that `node` delivered no usable blocks.
     pub(crate) fn failed(&mut self, node: NodeId, now: u64) {
         self.open.take_if(|(asked, _)| *asked == node);
         self.paused_until.insert(node, now + PAUSE_LIMITS * LIMIT_MS.0);
     }
 
-    /// This node has another last block, by whatever way.
+    /// Records that this node's tip has advanced, by any means.
     pub(crate) fn advanced(&mut self) {
         self.behind_since = None;
     }

@@ -1,7 +1,9 @@
-//! Snapshots for other members. One that is late names a height; this node pins its state after that block, computes the root, and offers it.
+//! Serves snapshots to other members. A lagging member requests a height. This node pins its state after that block,
+//! computes the root, and offers the snapshot.
 //!
-//! No block has to order that, so that a node can get its state also while the others wait for it to have a quorum. Each member has one place
-//! here, and after a root it has to wait for twice as long as that took (BFT-14).
+//! Requests do not go through consensus, so a member can catch up even while the cluster has no quorum without it. Each
+//! member may have one request, and after a root is computed it must wait twice as long as the computation took
+//! (BFT-14).
 
 use crate::bft::io::GROUP;
 use crate::bft::storage::Storage;
@@ -14,17 +16,17 @@ use mareedb_ipc::wire::{NodeId, RandomId};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-/// A member may name a height that is so far ahead.
+/// Maximum distance of a requested height beyond the tip.
 pub(crate) const AHEAD_MAX: u64 = 256;
-/// A snapshot that its member has not asked for again for so long is closed.
+/// Time after which a snapshot is closed unless its member repeats the request.
 const KEPT_MS: u64 = 5_000;
-/// The least time between two snapshots for one member.
+/// Minimum interval between two snapshots for one member.
 const PAUSE_MS: u64 = 200;
 
 enum State {
     /// The height is not decided yet.
     Waiting,
-    /// Since when, and the entries of its blocks.
+    /// The root is being computed. Holds the start time and the number of log entries that the snapshot covers.
     Hashing(u64, u64),
     Ready(RandomId, Box<Offer>),
 }
@@ -41,7 +43,7 @@ pub(crate) struct Offers {
     paused_until: BTreeMap<NodeId, u64>,
 }
 
-/// An open snapshot with its root; `None`: storaged has none.
+/// The handle and offer of an open snapshot, or `None` if storaged could not provide one.
 pub(crate) type Hashed = Option<(RandomId, Box<Offer>)>;
 
 impl Offers {
@@ -49,7 +51,7 @@ impl Offers {
         Offers { link, wishes: BTreeMap::new(), paused_until: BTreeMap::new() }
     }
 
-    /// Takes a wish, and says how far it is. `None`: it waits for its height, or the member has to ask again.
+    /// Handles a snapshot request and returns its status. Returns `None` if the state at that height is not pinned yet.
     pub(crate) fn wanted(&mut self, by: NodeId, height: u64, tip: &Tip, now: u64) -> Option<Offered> {
         match self.wishes.get_mut(&by) {
             Some(wish) if wish.height == height => {
@@ -80,12 +82,12 @@ impl Offers {
         }
     }
 
-    /// Whether a member waits for a height that is not decided.
+    /// Returns whether a member is waiting for a height that is not decided yet.
     pub(crate) fn awaits_blocks(&self) -> bool {
         self.wishes.values().any(|wish| matches!(wish.state, State::Waiting))
     }
 
-    /// The first entry that the log has to keep for who gets a snapshot.
+    /// Returns the first log index that must be retained for the recipients of snapshots.
     pub(crate) fn needed(&self) -> Option<u64> {
         let entries = self.wishes.values().filter_map(|wish| match &wish.state {
             State::Waiting => None,
@@ -95,8 +97,8 @@ impl Offers {
         entries.min()
     }
 
-    /// Pins the state at this tip for a member that waits for it, and returns the task that computes its root. To be called after each block
-    /// is queued, until there is none.
+    /// Pins the state at `tip` for one waiting member, and returns the task that computes its root. After each block is
+    /// queued, call this until it returns `None`.
     pub(crate) fn pin(
         &mut self,
         (tip, config): (&Tip, &ClusterConfig),
@@ -114,7 +116,7 @@ impl Offers {
             let StorageAnswer::Opened { snapshot, meta } = opened.await? else {
                 return None;
             };
-            // A storaged that has just started is not that far.
+            // storaged may not have reached the tip if it has just restarted.
             while meta.last_applied == tip.last()
                 && let StorageAnswer::Hashed(hashed) = link.request(StorageRequest::HashSnapshot { snapshot }).await
             {
@@ -128,7 +130,7 @@ impl Offers {
         Some((*node, task))
     }
 
-    /// Takes the result of that task. Returns the height and the answer for the member.
+    /// Handles the result of the task from [`Offers::pin`]. Returns the height and the status to send to the member.
     pub(crate) fn hashed(&mut self, node: NodeId, hashed: Hashed, now: u64) -> Option<(u64, Offered)> {
         let wish = self.wishes.get_mut(&node)?;
         let State::Hashing(since, _) = wish.state else {
@@ -144,7 +146,7 @@ impl Offers {
         Some((height, Offered::Ready(handle, offer)))
     }
 
-    /// Closes what nobody asks for any more.
+    /// Closes the snapshots that are no longer requested.
     pub(crate) fn expire(&mut self, now: u64) {
         let is_over = |wish: &Wish| now > wish.asked_at + KEPT_MS && !matches!(wish.state, State::Hashing(..));
         while let Some((node, _)) = self.wishes.iter().find(|(_, wish)| is_over(wish)) {

@@ -1,7 +1,8 @@
-//! Gets a snapshot for this node: when the others' logs have passed it, when it joins, and when its copy is in quarantine.
+//! Fetches a snapshot when this node joins, when its replica is quarantined, or when its peers have purged the blocks
+//! that it needs.
 //!
-//! BFT-6: it believes a root, a tip and a configuration only when more validators have offered them alike than can lie. The pairs come from one
-//! of those, and storaged holds them to that root.
+//! BFT-6: the node trusts a root, tip and configuration only if f + 1 validators have offered the same ones. It
+//! downloads the data from one of them, and storaged verifies the data against that root.
 
 use super::snapshot_offers::AHEAD_MAX;
 use crate::bft::io::{GROUP, Io};
@@ -20,23 +21,25 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-/// The wish is sent again so often.
+/// Interval at which the snapshot request is resent.
 const RESEND_MS: u64 = 250;
-/// Another height is named when too few validators have taken this one up within so long, or up to four times that.
+/// Time after which another height is requested if too few validators have accepted the current one. It grows to four
+/// times this value.
 const LIMIT_MS: u64 = 2_000;
-/// While blocks are decided, the first wish is so many heights ahead. That doubles each time that it has come too late.
+/// Initial distance of the requested height beyond the latest one, while blocks are being decided. It doubles each time
+/// a request arrives too late.
 const AHEAD_MIN: u64 = 8;
-/// Time limits of the attempts at one part: a response is lost with its connection.
+/// Timeouts of the attempts to read one chunk. A retry is needed because a response is lost if its connection closes.
 const PART_LIMITS: [Duration; 2] = [Duration::from_secs(2), Duration::from_secs(6)];
-/// A sender has so long, beside the time for its bytes.
+/// Time that a sender gets in addition to the transfer time.
 const GRACE_MS: u64 = 8_000;
-/// The rate that a sender has to keep up at first, and the lowest one, in bytes a millisecond.
+/// The initial and the lowest rate that a sender must sustain, in bytes per millisecond.
 const BYTES_PER_MS: (u64, u64) = (8_192, 64);
-/// What an entry adds to a snapshot beside the sealed pairs, at most: its leaf, and the hashes above it.
+/// Upper bound on what each log entry adds to a snapshot besides the sealed data: its leaf and the hashes above it.
 const CHAIN_BYTES_PER_ENTRY: u64 = 64;
 
-/// How long a sender that has failed so often may take for so many bytes. Each failure quarters its rate. The senders take turns, so that a liar
-/// may be slow only when the honest ones are.
+/// Returns how long a sender may take to transfer `bytes`. Each of its failures divides the required rate by four.
+/// Senders are tried in turn, so a Byzantine sender may be slow only if the honest ones are too.
 pub(crate) fn time_allowed(bytes: u64, failures: u64) -> Duration {
     let rate = (BYTES_PER_MS.0 >> (2 * failures.min(8))).max(BYTES_PER_MS.1);
     Duration::from_millis((1 + failures) * (GRACE_MS + bytes / rate))
@@ -50,32 +53,33 @@ pub(crate) struct Receiving {
     pub(crate) bytes: AtomicU64,
 }
 
-/// The wish for a snapshot.
+/// The state of this node's attempt to fetch a snapshot.
 #[derive(Default)]
 pub(crate) struct Transfer {
-    /// The height that is named, and since when.
+    /// The requested height, and the time from which its timeout runs.
     wish: Option<(u64, u64)>,
-    /// The newest decided height at the last look.
+    /// The highest decided height at the last poll.
     seen: u64,
-    /// When that last grew.
+    /// The time at which `seen` last increased.
     grown_at: u64,
-    /// Wishes that too few have answered in time.
+    /// The number of requests that timed out with too few offers.
     attempts: u32,
-    /// Wishes that came too late.
+    /// The number of requests that arrived after their height had passed.
     refusals: u32,
     sent_at: u64,
     offers: BTreeMap<NodeId, (Offered, u64)>,
     /// Senders that have failed at this height.
     failed: BTreeSet<NodeId>,
-    /// How often each one has at all.
+    /// The total number of failures per sender.
     failures: BTreeMap<NodeId, u64>,
     pub(crate) receiving: Option<Arc<Receiving>>,
-    /// Why the last transfer failed.
+    /// The error of the last failed transfer.
     pub(crate) failure: Option<String>,
 }
 
 impl Transfer {
-    /// The height to send a wish for now. `height`: one that is decided, and as new as is known. `is_moving`: blocks are decided.
+    /// Returns the height to request now, if a request is due. `height` is the highest height known to be decided, and
+    /// `is_progressing` is whether blocks are being decided.
     pub(crate) fn wish(&mut self, height: u64, is_moving: bool, config: &ClusterConfig, now: u64) -> Option<u64> {
         self.offers.retain(|_, (_, at)| now < *at + LIMIT_MS);
         let seen = std::mem::replace(&mut self.seen, height);
@@ -85,7 +89,7 @@ impl Transfer {
         if let Some((wished, since)) = self.wish.filter(|_| self.receiving.is_none()) {
             let count = |which: fn(&Offered) -> bool| self.offers.values().filter(|(it, _)| which(it)).count();
             let is_refused = count(|it| *it == Offered::No) > config.validators().count() - config.tolerance() - 2;
-            // Liars alone cannot keep it waiting.
+            // Require f + 1 responses, so that Byzantine nodes alone cannot keep this node waiting.
             let is_under_way = count(|it| *it == Offered::Hashing) > config.tolerance() || seen < height.min(wished);
             if is_under_way {
                 self.wish = self.wish.map(|(height, _)| (height, now));
@@ -93,12 +97,13 @@ impl Transfer {
                 (self.wish, self.refusals) = (None, self.refusals + 1);
             } else if now > since + (LIMIT_MS << (self.attempts / 4).min(2)) {
                 (self.wish, self.attempts) = (None, self.attempts + 1);
-                // Liars need not say that it came too late.
+                // Byzantine nodes may not report that the request was too late.
                 self.refusals += u32::from(height > wished);
             }
         }
         if self.wish.is_none() && height > 0 && now >= self.sent_at + RESEND_MS / 5 {
-            // Votes are sent again while nothing is decided, perhaps for lack of this very node.
+            // Votes alone do not prove progress: they are also resent during a halt, which this node's absence may be
+            // causing.
             let ahead = if is_moving && now < self.grown_at + LIMIT_MS {
                 (AHEAD_MIN << self.refusals.min(8)).min(AHEAD_MAX / 2)
             } else {
@@ -113,14 +118,14 @@ impl Transfer {
         Some(height)
     }
 
-    /// Takes a validator's answer.
+    /// Records a validator's response to the snapshot request.
     pub(crate) fn offered(&mut self, from: NodeId, height: u64, offered: Offered, now: u64) {
         if self.wish.is_some_and(|(wished, _)| wished == height) {
             self.offers.insert(from, (offered, now));
         }
     }
 
-    /// Begins to receive, if enough validators agree. Returns the task that does so.
+    /// Starts the download if f + 1 validators have made the same offer. Returns the download task.
     pub(crate) fn begin(
         &mut self,
         me: NodeId,
@@ -145,7 +150,7 @@ impl Transfer {
         Some(async move { receiving.receive(&io, route, handle, failures).await })
     }
 
-    /// The sender has failed. The next one that has offered the same is tried.
+    /// Records that the sender failed, so that the next validator with the same offer is tried.
     pub(crate) fn fail(&mut self, why: String, now: u64) {
         if let Some(receiving) = self.receiving.take() {
             self.failed.insert(receiving.from);
@@ -155,7 +160,7 @@ impl Transfer {
         self.failure = Some(why);
     }
 
-    /// How many transfers have failed.
+    /// Returns the number of failed transfers.
     pub(crate) fn failures(&self) -> u64 {
         self.failures.values().sum()
     }
@@ -176,10 +181,10 @@ impl Receiving {
             let more: usize = chunk.entries.iter().map(|(key, value)| key.len() + value.len()).sum();
             let bytes = self.bytes.fetch_add(more as u64, Ordering::Relaxed) + more as u64;
             if bytes > bytes_max {
-                return Err("it is larger than the validators have said".into());
+                return Err("the snapshot is larger than the validators announced".into());
             }
             if rt::now() > began + time_allowed(bytes, failures) {
-                return Err("its sender is too slow".into());
+                return Err("the sender is too slow".into());
             }
             cursor = chunk.next.clone();
             store(StorageRequest::InstallChunk { install, number, chunk }).await?;
@@ -194,11 +199,11 @@ impl Receiving {
             let request = Request::Chain(ChainRequest::ReadCopy { copy, cursor: cursor.clone() });
             match rt::timeout(limit, io.rpc.call(io.rpc.bulk_way(&addr), &addr, route, request)).await {
                 Ok(Ok(Response::Chain(ChainResponse::Part(chunk)))) => return Ok(chunk),
-                Ok(Ok(_)) => return Err("its sender answers something else".into()),
+                Ok(Ok(_)) => return Err("the sender returned an unexpected response".into()),
                 Ok(Err(error)) => return Err(error.to_string()),
                 Err(_) => {}
             }
         }
-        Err("its sender does not answer".into())
+        Err("the sender did not respond".into())
     }
 }

@@ -1,4 +1,4 @@
-//! What makes a block valid, and how it is logged.
+//! Tests of block validation and of the conversion between blocks and log entries.
 
 use super::*;
 use crate::bft::validation::signed_write;
@@ -29,7 +29,7 @@ fn time_never_goes_back_and_a_block_of_the_future_waits() {
     let is_early = |time_ms, clock_ms| chain.judge().is_early(&at(time_ms).header, clock_ms);
     assert!(is_early(u64::MAX, NOW_MS) && is_early(NOW_MS + 501, NOW_MS));
     assert!(!is_early(NOW_MS + 500, NOW_MS));
-    assert!(!is_early(NOW_MS, 0), "a clock that is behind takes the parent's time");
+    assert!(!is_early(NOW_MS, 0), "the parent's time must be accepted even if the clock is behind");
 }
 
 /// BFT-9, BFT-10
@@ -40,12 +40,12 @@ fn a_node_bundles_only_what_its_own_gateway_could_have_sent() {
     assert_eq!(refusal(write(2, "k")), "");
     assert!(refusal("\x01 no command".into()).contains("cannot be decoded"));
     assert!(refusal(encode_command(&Command::Raise { level: 99 })).contains("no gateway sends"));
-    assert!(refusal(write(3, "k")).contains("session of another node"));
+    assert!(refusal(write(3, "k")).contains("session owned by another node"));
     let mut forged = chain.bundle(3, 1, &[write(3, "k")]);
     forged.signed = forged.signed.head.signed(&chain.keys_of(2));
     assert!(chain.refusal(&chain.block(vec![forged])).contains("has not signed"));
     let stranger = chain.bundle(8, 1, &[write(8, "k")]);
-    assert!(chain.refusal(&chain.block(vec![stranger])).contains("no validator"));
+    assert!(chain.refusal(&chain.block(vec![stranger])).contains("not a validator"));
 }
 
 /// BFT-12
@@ -57,7 +57,7 @@ fn a_bundle_gets_into_one_block_and_only_in_its_time() {
     assert!(chain.refusal(&twice).contains("repeated"));
     let mut late = chain.block(vec![bundle.clone()]);
     late.header.time_ms = bundle.signed.head.until_ms + 1;
-    assert!(chain.refusal(&late).contains("out of its time"));
+    assert!(chain.refusal(&late).contains("outside its validity period"));
     chain.decide(chain.block(vec![bundle.clone()]));
     assert!(chain.refusal(&chain.block(vec![bundle])).contains("repeated"));
     assert_eq!(chain.refusal(&chain.block(vec![chain.bundle(2, 6, &[write(2, "k")])])), "");
@@ -86,7 +86,7 @@ fn a_guard_takes_only_what_one_of_its_keys_has_signed_for_now() {
     assert_eq!(refusal(write(2, "banks")), "");
     assert!(refusal(write(2, "bank/a")).contains("are guarded"));
     assert!(refusal(signed(21, "bank/a", soon)).contains("are guarded"));
-    assert!(refusal(signed(20, "bank/b", soon)).contains("not that of this write"));
+    assert!(refusal(signed(20, "bank/b", soon)).contains("not valid for this write"));
     assert!(refusal(signed(20, "bank/a", NOW_MS)).contains("has expired"));
     assert!(refusal(signed(20, "bank/a", NOW_MS + 300_001)).contains("idempotency_ttl_ms"));
 }

@@ -1,4 +1,4 @@
-//! Links, reads, the question at a start, and what waits in memory.
+//! Tests of link authentication, read indexes, the last-vote check, memory bounds and snapshot requests.
 
 use super::*;
 use crate::bft::future_messages::{Early, MESSAGES_MAX};
@@ -60,7 +60,7 @@ fn a_read_waits_for_a_block_that_one_honest_node_of_a_quorum_names() {
     add(&mut reads);
     let number = reads.next_question(&chain.config, 0).unwrap();
     add(&mut reads);
-    // Two lie low, two have missed the block, and one claims what nobody has.
+    // Two nodes under-report, two have missed the block, and one claims a height that does not exist.
     for (node, height) in [(1, 0), (2, 0), (3, 1), (4, 1), (5, 2), (6, u64::MAX)] {
         reads.answered(NodeId(node), number, height);
     }
@@ -68,7 +68,7 @@ fn a_read_waits_for_a_block_that_one_honest_node_of_a_quorum_names() {
     assert!(indexes.try_recv().is_err());
     chain.decide(chain.block(Vec::new()));
     reads.serve(&chain.config, &chain.tip, 0);
-    assert_eq!(indexes.try_iter().collect::<Vec<_>>(), [Ok(chain.tip.entries - 1)], "the later read asks again");
+    assert_eq!(indexes.try_iter().collect::<Vec<_>>(), [Ok(chain.tip.entries - 1)], "the later read needs a new query");
     assert_eq!(reads.next_question(&chain.config, 0), Some(number + 1));
 }
 
@@ -107,7 +107,7 @@ fn a_wish_for_a_snapshot_stands_while_slow_blocks_come_closer_to_it() {
     for second in 1..=8 {
         assert_eq!(transfer.wish(99 + second, true, &config, second * 1_000), Some(108));
     }
-    // They have stopped, though votes still come.
+    // No more blocks are decided, although votes still arrive.
     assert_eq!(transfer.wish(107, true, &config, 11_000), Some(107));
 }
 
@@ -137,6 +137,6 @@ fn after_a_long_halt_a_newer_height_is_wished_within_seconds() {
 #[test]
 fn a_sender_may_be_slow_only_after_it_has_failed() {
     assert!(time_allowed(1 << 30, 0).as_secs() < 180);
-    // A link of one megabit a second.
+    // A 1 Mbit/s link.
     assert!(time_allowed(1 << 30, 3).as_secs() > (1 << 30) / 125_000);
 }

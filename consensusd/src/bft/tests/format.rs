@@ -1,4 +1,4 @@
-//! What is stored, sent or signed keeps its bytes (docs/formats/bft.md).
+//! Checks that the encodings of stored, sent and signed values do not change (docs/formats/bft.md).
 
 use super::*;
 use crate::bft::core::{Input, Wait};
@@ -16,7 +16,7 @@ use mareedb_ipc::wire::lasting::log::EntryBody;
 use mareedb_ipc::wire::lasting::tamperlock::Head;
 use mareedb_trust::hash::sha256;
 
-/// The beginning of the hash of a value's bytes, which are too many to stand here.
+/// Returns a short hash of a value's encoding, which is too long to list here.
 fn print(value: &impl serde::Serialize) -> String {
     format!("{:016x}", u64::from_be_bytes(*sha256(&[&encode(value)]).first_chunk().unwrap()))
 }
@@ -107,12 +107,12 @@ fn level_4_keeps_its_bytes() {
     assert_eq!(print(&values), "44265e6bdedc26f3");
 }
 
-/// Members of different versions make the first block each by itself.
+/// Each member builds the first block independently, so it must be identical across releases.
 #[test]
 fn the_first_block_raises_to_level_3() {
     let logged = first_block(&Chain::new(7).config, NOW_MS);
     let EntryBody::Normal(payload) = &logged.entries[0].body else {
-        panic!("no command");
+        panic!("the first entry is not a command");
     };
     assert_eq!(unstamp(payload).unwrap().1, Command::Raise { level: 3 });
 }

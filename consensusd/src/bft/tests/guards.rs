@@ -1,4 +1,4 @@
-//! BFT-19: what guards make of the operations of level 3.
+//! BFT-19: tests of how guards treat the operations of format level 3.
 
 use super::*;
 use crate::bft::validation::{Refusal, guards, signed_write};
@@ -9,7 +9,8 @@ use mareedb_ipc::wire::lasting::restore::{Record, RestoreStep};
 
 const GUARD: u64 = 20;
 
-/// Why an operation is refused while `bank/` is guarded, in either branch; empty: it is not.
+/// Returns the reason why `op` is rejected in either branch while `bank/` is guarded, or an empty string if it is
+/// allowed.
 fn refusal(op: &Op, signer: Option<u64>) -> String {
     let mut config = Chain::new(7).config;
     config.guards.insert("bank/".into(), vec![public_key(GUARD)]);
@@ -21,7 +22,7 @@ fn refusal(op: &Op, signer: Option<u64>) -> String {
             Err(other) => panic!("{other:?}"),
         }
     });
-    assert_eq!(first, second, "BFT-19: both branches count");
+    assert_eq!(first, second, "BFT-19: both branches must be checked");
     first
 }
 
@@ -60,7 +61,7 @@ fn whatever_may_write_a_guarded_key_needs_a_signature() {
     ];
     for op in &guarded {
         for signer in [None, Some(GUARD + 1)] {
-            assert!(refusal(op, signer).contains("no key of that guard"), "BFT-19: {op:?}");
+            assert!(refusal(op, signer).contains("not signed by any of the guard's keys"), "BFT-19: {op:?}");
         }
     }
     let free = [
@@ -82,7 +83,7 @@ fn whatever_may_write_a_guarded_key_needs_a_signature() {
 fn a_guarded_key_may_have_a_ttl_and_no_lease() {
     let signed = |life| refusal(&expiring("bank/a", life, None), Some(GUARD));
     assert_eq!(signed(Life::Ttl(100)), "");
-    assert!(signed(Life::Lease(1)).contains("can have no lease"), "BFT-19");
+    assert!(signed(Life::Lease(1)).contains("cannot have a lease"), "BFT-19");
 }
 
 #[test]

@@ -1,4 +1,4 @@
-//! The genesis, and changes of the configuration.
+//! Tests of the genesis and of configuration changes.
 
 use super::*;
 use crate::bft::approvals::Approvals;
@@ -12,7 +12,7 @@ fn terms(node: u64) -> Terms {
     Terms { public_key: public_key(node), settings: settings(), time_ms: NOW_MS + node }
 }
 
-/// The founders of a cluster, each with what it has saved last.
+/// The initial members of a cluster, each with its last saved record.
 struct Founders(Vec<(Founder, Bytes)>);
 
 impl Founders {
@@ -31,7 +31,8 @@ impl Founders {
         Founders((1..=7).map(|node| (Founders::start(node, &[], terms(node)), Bytes::new())).collect())
     }
 
-    /// Each one saves, and tells all. `alter` gets the sender, the receiver, and the terms on their way.
+    /// Lets each member save its record and broadcast its message. `alter` receives the sender, the receiver and the
+    /// parameters in transit.
     fn exchange(&mut self, alter: impl Fn(u64, u64, &mut Terms)) {
         for (founder, saved) in &mut self.0 {
             if let Some(record) = founder.save() {
@@ -42,7 +43,7 @@ impl Founders {
         }
         let messages: Vec<_> = self.0.iter().map(|(founder, _)| founder.message()).collect();
         for (from, message) in (1..).zip(messages) {
-            let Some(Founding::Terms(terms, signatures)) = message else { panic!("it is saved") };
+            let Some(Founding::Terms(terms, signatures)) = message else { panic!("expected a message after saving") };
             for (to, (founder, _)) in (1..).zip(&mut self.0).filter(|(to, _)| *to != from) {
                 let mut terms = terms.clone();
                 alter(from, to, &mut terms);
@@ -77,10 +78,10 @@ fn a_member_that_tells_two_things_starts_no_cluster() {
         founders.exchange(|from, to, terms| terms.settings.block_bytes -= u64::from(from == 7 && to <= 3));
     }
     assert!(founders.0.iter().all(|(founder, _)| founder.genesis().is_none()));
-    assert!(founders.0[0].0.awaited().unwrap().0.contains("different geneses"));
+    assert!(founders.0[0].0.awaited().unwrap().0.contains("disagree on the genesis"));
 }
 
-/// The next block, with a change that these nodes approve.
+/// Returns the next block, with `change` approved by `nodes`.
 fn approved_by(chain: &Chain, change: &Change, nodes: std::ops::RangeInclusive<u64>) -> Block {
     let mut all = Approvals::default();
     for node in nodes {
@@ -144,12 +145,12 @@ fn a_node_that_joins_believes_the_newest_welcomes_of_more_than_can_lie() {
     let mut welcomes = crate::bft::join::Welcomes::default();
     for sender in [1, 2] {
         welcomes.take(me, RandomId(sender), welcome(2));
-        // A liar passes on what that node has sent earlier, and to another node.
+        // A Byzantine node replays an older welcome from that sender, and one meant for another node.
         welcomes.take(me, RandomId(sender), welcome(1));
         welcomes.take(me, RandomId(sender), (CLUSTER, ClusterConfig { number: 3, ..Chain::new(7).config }));
     }
     assert_eq!(welcomes.believed(7), None);
     welcomes.take(me, RandomId(3), welcome(2));
     assert_eq!(welcomes.believed(7), Some(&welcome(2)));
-    assert_eq!(welcomes.believed(9), None, "of ten nodes three may lie");
+    assert_eq!(welcomes.believed(9), None, "three of ten nodes may be Byzantine");
 }

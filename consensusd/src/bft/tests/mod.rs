@@ -1,4 +1,5 @@
-//! Tests of the parts, with real signatures. Whole validators run in `validator/tests.rs`, in the simulation and in `tests/system/bft/mod.rs`.
+//! Component tests with real signatures. Complete validators are tested in `validator/tests.rs`, in the simulation and
+//! in `tests/system/bft/mod.rs`.
 
 mod blocks;
 mod components;
@@ -61,12 +62,12 @@ fn origin(node: u64) -> SessionRef {
     SessionRef { session: RandomId(1 << 100).owned_by(NodeId(node)), sequence: 1, low_water: 1 }
 }
 
-/// A write in a session of this node.
+/// Returns a write command in a session of `node`.
 fn write(node: u64, key: &'static str) -> Bytes {
     encode_command(&Command::Write { origin: origin(node), epoch: 1, idempotency: None, txn: put(key) })
 }
 
-/// The blocks that are decided so far.
+/// The consensus state after the blocks decided so far.
 #[derive(Clone)]
 pub(super) struct Chain {
     pub(super) config: ClusterConfig,
@@ -75,7 +76,7 @@ pub(super) struct Chain {
 }
 
 impl Chain {
-    /// With its first block.
+    /// Creates a chain that contains only the first block.
     pub(super) fn new(validators: u64) -> Chain {
         let row = |node| NodeRow {
             public_key: public_key(node).to_vec().into(),
@@ -110,7 +111,7 @@ impl Chain {
         Judge { cluster: CLUSTER, config: &self.config, keys: &self.keys, tip: &self.tip }
     }
 
-    /// Why the next block is invalid; empty: it is valid.
+    /// Returns the reason why `block` is invalid as the next block, or an empty string if it is valid.
     fn refusal(&self, block: &Block) -> String {
         self.judge().block(block, |_, _| false).err().map(|why| why.to_string()).unwrap_or_default()
     }
@@ -142,7 +143,7 @@ impl Chain {
         Block { header, bodies }
     }
 
-    /// A vote in the first round of the next height.
+    /// Returns a vote in round 0 of the next height.
     fn vote(&self, node: u64, step: Step, block: Option<Hash>) -> SignedVote {
         let slot = Slot { height: self.tip.height + 1, round: 0, step, validator: NodeId(node) };
         Vote { slot, block, valid_round: None }.signed(&self.keys_of(node))

@@ -1,4 +1,4 @@
-//! The format level, and the monotonic time that level 4 adds to blocks.
+//! Tests of the format level, and of the monotonic time that level 4 adds to blocks.
 
 use super::*;
 use crate::bft::monotonic_time::{CREDIT_MS, MonotonicClock};
@@ -33,8 +33,9 @@ fn a_block_has_a_monotonic_time_exactly_from_level_4_on() {
     }
 }
 
-/// Five honest validators with drifting clocks, beside two faulty ones that report `lie_ms` and propose as late a time
-/// as gets a quorum. One honest validator restarts every ten seconds. Returns the time that 1,000 s count as.
+/// Simulates five honest validators with drifting clocks, and two Byzantine ones that report `faulty_ms` and propose
+/// the latest time that gets a quorum. One honest validator restarts every ten seconds. Returns the monotonic time
+/// counted during 1,000 s.
 fn counted_ms(lie_ms: u64) -> u64 {
     let (Chain { config, mut tip, .. }, start) = (Chain::new(7).raised(), crate::rt::now());
     let first_ms = tip.clock_ms();
@@ -65,7 +66,7 @@ fn counted_ms(lie_ms: u64) -> u64 {
 fn faulty_reports_drift_and_restarts_neither_hasten_nor_stop_time() {
     for lie_ms in [0, u64::MAX] {
         let counted = counted_ms(lie_ms);
-        assert!((995_000..=1_000_000).contains(&counted), "{counted} ms beside reports of {lie_ms}");
+        assert!((995_000..=1_000_000).contains(&counted), "counted {counted} ms with faulty reports of {lie_ms}");
     }
 }
 

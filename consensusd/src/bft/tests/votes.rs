@@ -1,4 +1,4 @@
-//! The engine, and what votes prove.
+//! Tests of the consensus engine, signatures, evidence and commit certificates.
 
 use super::*;
 use crate::bft::core::{Core, Input, Output, Signer};
@@ -7,14 +7,14 @@ use crate::bft_types::config::{Change, strong_key};
 use crate::bft_types::keys::{Purpose, Signature};
 
 const BLOCK: Hash = [7; 32];
-/// It proposes in no early round.
+/// The validator under test. It is not the proposer of any early round.
 const ME: u64 = 7;
 
 fn signing<'a>(keys: &'a Keys, witness: &'a mut Witness) -> Signing<'a> {
     Signing::new(NodeId(ME), keys, witness)
 }
 
-/// What an engine makes of a journal and further inputs: its journal, its votes, and its decision.
+/// Replays `journal` and feeds `inputs` to an engine. Returns the resulting journal, votes and decision.
 fn run(chain: &Chain, journal: Vec<Input>, inputs: Vec<Input>) -> (Vec<Input>, Vec<Vote>, Option<(Hash, Certificate)>) {
     let (keys, mut witness) = (chain.keys_of(ME), Witness::default());
     for input in &journal {
@@ -33,7 +33,7 @@ fn run(chain: &Chain, journal: Vec<Input>, inputs: Vec<Input>) -> (Vec<Input>, V
         match output {
             Output::Journal(input) => journal.push(input),
             Output::Vote(signed) => {
-                assert!(journal.contains(&Input::Vote(signed)), "BFT-2: a vote comes before its record");
+                assert!(journal.contains(&Input::Vote(signed)), "BFT-2: a vote was emitted before its journal entry");
                 votes.push(signed.vote);
             }
             Output::Decided(id, certificate) => decided = Some((id, certificate)),
@@ -126,7 +126,7 @@ fn two_votes_for_a_slot_are_evidence_once_and_a_forged_one_is_none() {
     assert_eq!(chain.refusal(&with_evidence(&chain)), "");
     chain.decide(with_evidence(&chain));
     assert_eq!(chain.tip.offences[&NodeId(3)].count, 1);
-    assert!(chain.refusal(&with_evidence(&chain)).contains("nothing new"));
+    assert!(chain.refusal(&with_evidence(&chain)).contains("invalid or outdated evidence"));
 }
 
 /// BFT-4
@@ -139,7 +139,7 @@ fn a_vote_by_a_copy_of_this_nodes_key_is_noticed_and_not_counted() {
     assert!(signing.is_signed(&own));
     let of_copy = chain.vote(ME, Step::Precommit, Some(BLOCK));
     assert!(!signing.is_signed(&of_copy.vote.signed(&chain.keys_of(1))));
-    assert!(!signing.has_foreign_vote, "anybody could have made that");
+    assert!(!signing.has_foreign_vote, "an invalid signature does not prove that a clone exists");
     assert!(!signing.is_signed(&of_copy) && signing.has_foreign_vote);
 }
 
@@ -171,7 +171,7 @@ fn a_certificate_counts_for_its_block_height_cluster_and_validators() {
 /// BFT-13
 #[test]
 fn a_signature_has_one_form_and_one_purpose_and_a_weak_key_none() {
-    // The order of the base point, from RFC 8032. Who adds it to `s` gets a signature that careless verifiers take.
+    // The order of the base point, from RFC 8032. Adding it to `s` gives a signature that lax verifiers accept.
     const ORDER: [u128; 2] = [27_742_317_777_372_353_535_851_937_790_883_648_493, 1 << 124];
     let chain = Chain::new(7);
     let is_signed = |purpose, signature: &Signature| chain.keys.is_signed(NodeId(1), purpose, &5_u8, signature);
@@ -186,7 +186,7 @@ fn a_signature_has_one_form_and_one_purpose_and_a_weak_key_none() {
     neutral[0] = 1;
     assert!(strong_key(&neutral).is_none() && strong_key(&[0; 32]).is_none());
     let add = Change::Add { facts: facts(8), public_key: neutral, replaces: None };
-    assert_eq!(chain.config.changed(&add), Err("its key is not valid".into()));
+    assert_eq!(chain.config.changed(&add), Err("the new node's public key is invalid".into()));
 }
 
 /// BFT-13: the owner of a key can make a signature whose `r` has small order. RFC 8032 allows it, and libraries differ on it.

@@ -1,7 +1,8 @@
-//! Which writes a guard lets pass (BFT-19).
+//! Checks writes against guards (BFT-19).
 //!
-//! Anybody may renew or revoke a lease, so a guarded key has none; a TTL is part of what is signed. No key has a put that follows its end: a liar
-//! could leave one before a guard is set, and have it made when it likes.
+//! Any client may renew or revoke a lease, so a guarded key cannot have one. A TTL is allowed, because the signature
+//! covers it. Puts on expiry are forbidden for all keys: a Byzantine node could register one before a guard is set and
+//! trigger it later.
 
 use super::Refusal;
 use crate::bft_types::config::ClusterConfig;
@@ -9,12 +10,13 @@ use mareedb_ipc::wire::lasting::command::{Op, Txn};
 use mareedb_ipc::wire::lasting::expiry::Life;
 use mareedb_ipc::wire::lasting::restore::Record;
 
-/// Whether `[start, end)` has keys with this prefix.
+/// Returns whether `[start, end)` contains keys with `prefix`.
 fn overlaps(start: &[u8], end: &[u8], prefix: &[u8]) -> bool {
     start.starts_with(prefix) || (start < prefix && (end.is_empty() || prefix < end))
 }
 
-/// Whether an operation may write a key with this prefix. The end of a key is no write of its own: its put has announced it.
+/// Returns whether `op` may write a key with `prefix`. Expiry is not a separate write, because the key's put specified
+/// it.
 fn may_write(op: &Op, prefix: &[u8]) -> bool {
     match op {
         Op::DeleteRange { start, end, .. } => overlaps(start, end, prefix),
@@ -24,7 +26,7 @@ fn may_write(op: &Op, prefix: &[u8]) -> bool {
                 || targets.any(|to| to.starts_with(prefix) || prefix.starts_with(to))
         }
         Op::Restore(_) => true,
-        // A liar is not to shorten the history of guarded keys.
+        // A Byzantine node must not be able to shorten the history of guarded keys.
         Op::Retain { prefix: own, .. } => own.starts_with(prefix) || prefix.starts_with(own),
         op => op.written_key().is_some_and(|key| key.starts_with(prefix)),
     }
@@ -41,22 +43,22 @@ fn has_put_on_expiry(op: &Op) -> bool {
     }
 }
 
-/// BFT-19: each guard over a key that either branch may write has the signer's key.
+/// BFT-19: checks that `signer` is listed in every guard that covers a key which either branch may write.
 pub(crate) fn check(config: &ClusterConfig, txn: &Txn, signer: Option<&[u8; 32]>) -> Result<(), Refusal> {
     if txn.ops().any(has_put_on_expiry) {
-        let why = "in BFT mode no key is written when another one ends (on_expiry, put_back)";
+        let why = "BFT mode does not allow writing a key when another one expires (on_expiry, put_back)";
         return Err(Refusal::Forbidden(why.into()));
     }
     for (prefix, keys) in &config.guards {
         let is_signed = signer.is_some_and(|signer| keys.contains(signer));
         for op in txn.ops().filter(|op| may_write(op, prefix)) {
             let why = match op {
-                Op::PutExpiring { life: Life::Lease(_), .. } => "can have no lease, which anybody may revoke",
+                Op::PutExpiring { life: Life::Lease(_), .. } => "cannot have a lease, because any client could revoke it: use a TTL instead",
                 _ if is_signed => continue,
-                _ => "no key of that guard has signed this write",
+                _ => "this write is not signed by any of the guard's keys",
             };
             let prefix = prefix.escape_ascii();
-            return Err(Refusal::Forbidden(format!("keys that begin with '{prefix}' are guarded, and {why}")));
+            return Err(Refusal::Forbidden(format!("keys with the prefix '{prefix}' are guarded, and {why}")));
         }
     }
     Ok(())

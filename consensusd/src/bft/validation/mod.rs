@@ -1,4 +1,4 @@
-//! What an honest validator votes for. Nothing that a proposer or an author claims reaches the state machine unchecked.
+//! Validates blocks, bundles and commands. Nothing from a proposer or an author reaches the state machine unchecked.
 
 pub(super) mod guards;
 pub(super) mod signed_write;
@@ -15,32 +15,32 @@ use mareedb_ipc::wire::{NodeId, RandomId, decode_record};
 use mareedb_ipc::world::{Failpoint, failpoint};
 use std::ops::RangeInclusive;
 
-/// Requests of one session whose outcomes the state machine may have to keep: twice what a gateway allows itself.
+/// Maximum number of outcomes that the state machine must retain for one session. It is twice a gateway's own limit.
 const OPEN_NUMBERS_MAX: u64 = 32 << 10;
-/// The least time between two seals.
+/// Minimum interval between two seals.
 pub const SEAL_GAP_MS: u64 = 1_000;
 
-/// Why a command gets into no block.
+/// The reason why a command, bundle or block is invalid.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Refusal {
-    /// No honest gateway sends it.
+    /// No honest node produces this input.
     #[error("{0}")]
     Malformed(&'static str),
-    /// It is not signed as a guard asks for, or its signature does not hold.
+    /// The write violates a guard, or its client signature is invalid.
     #[error("{0}")]
     Forbidden(String),
 }
 
-/// What blocks and bundles are checked against.
+/// The state against which blocks and bundles are validated.
 #[derive(Clone, Copy)]
 pub struct Judge<'a> {
-    /// The id of the cluster, which clients' signatures name.
+    /// The cluster id, which client signatures cover.
     pub cluster: RandomId,
     /// The configuration of the next block.
     pub config: &'a ClusterConfig,
-    /// Its keys.
+    /// The keys of that configuration.
     pub keys: &'a Keys,
-    /// What the next block follows.
+    /// The parent of the next block.
     pub tip: &'a Tip,
 }
 
@@ -48,31 +48,32 @@ fn require(holds: bool, otherwise: &'static str) -> Result<(), Refusal> {
     holds.then_some(()).ok_or(Refusal::Malformed(otherwise))
 }
 
-/// BFT-10: sessions belong to the node that has opened them. Else a liar could use the next number of one, and its owner would get that outcome.
+/// BFT-10: checks that `author` owns the session. Otherwise a Byzantine node could use the session's next sequence
+/// number, and the owner would receive that outcome.
 fn check_session(session: RandomId, author: NodeId) -> Result<(), Refusal> {
     let is_own = session.owner() == author || failpoint(Failpoint::SessionsShared);
-    require(is_own, "a session of another node")
+    require(is_own, "a command in a session owned by another node")
 }
 
 fn check_origin(origin: SessionRef, author: NodeId) -> Result<(), Refusal> {
     check_session(origin.session, author)?;
-    require(origin.sequence.saturating_sub(origin.low_water) <= OPEN_NUMBERS_MAX, "too many open requests")
+    require(origin.sequence.saturating_sub(origin.low_water) <= OPEN_NUMBERS_MAX, "a command in a session with too many outstanding requests")
 }
 
 impl Judge<'_> {
-    /// Checks a command of a node, for a block of any of these times.
+    /// Validates a command from `author` for any block time in `times`.
     ///
     /// # Errors
-    /// Why it gets into no block.
+    /// Returns the reason why no block may include the command.
     pub fn command(&self, command: &Bytes, author: NodeId, times: RangeInclusive<u64>) -> Result<(), Refusal> {
         match decode_record(command) {
             Ok(Command::OpenSession { session, node }) => {
                 check_session(session, author)?;
-                require(node == author, "a session for another node")
+                require(node == author, "a command that opens a session for another node")
             }
             Ok(Command::Write { origin, txn, .. } | Command::WriteBy { origin, txn, .. }) => {
                 check_origin(origin, author)?;
-                // BFT-9: there is one partition, and release 0.2.0 cannot even decode these.
+                // BFT-9: BFT mode has only one partition, and release 0.2.0 cannot decode these operations.
                 let is_for_partitions = |op: &Op| matches!(op, Op::AdoptLease { .. } | Op::ExpireLeases { .. });
                 require(!txn.ops().any(is_for_partitions), "an operation that no gateway sends")?;
                 guards::check(self.config, &txn, None)
@@ -83,12 +84,13 @@ impl Judge<'_> {
                 guards::check(self.config, &txn, Some(&signature.public_key))
             }
             Ok(_) => Err(Refusal::Malformed("a command that no gateway sends")),
-            // BFT-9: in the log it would end storaged on every node, again and again.
+            // BFT-9: once in the log, this command would put storaged in a crash loop on every node.
             Err(_) => require(failpoint(Failpoint::CommandsUnread), "a command that cannot be decoded"),
         }
     }
 
-    /// BFT-19: a signed write is valid until its signature expires. The state machine remembers it for that long, which this bounds.
+    /// BFT-19: verifies a client's signature and bounds its lifetime. A signed write is valid until its signature
+    /// expires, so the state machine must remember it for that long.
     fn client_signature(
         &self,
         key: &str,
@@ -98,26 +100,26 @@ impl Judge<'_> {
     ) -> Result<(), Refusal> {
         let (expires, kept_ms) = (signature.expires_unix_ms, self.config.settings.rules.idempotency_ttl_ms);
         let why = if expires < *times.end() {
-            "the signature has expired, or does within two seconds. An earlier attempt may have taken effect: sign the write again, with the same idempotency key".to_owned()
+            "the signature has expired or expires within two seconds. An earlier attempt may have taken effect: sign the write again with the same idempotency key".to_owned()
         } else if expires > times.start().saturating_add(kept_ms) {
             format!(
                 "the signature expires more than {kept_ms} ms from now (limits.idempotency_ttl_ms): check the client's clock"
             )
         } else if !signed_write::is_signed(self.cluster, key, txn, signature) {
-            "the signature is not that of this write for this cluster".to_owned()
+            "the signature is not valid for this write and this cluster".to_owned()
         } else {
             return Ok(());
         };
         Err(Refusal::Forbidden(why))
     }
 
-    /// Checks a bundle whose body has the hash that its head names.
+    /// Validates a bundle. The caller must have checked its body against the hash in its head.
     ///
     /// # Errors
-    /// Why it gets into no block.
+    /// Returns the reason why no block may include the bundle.
     pub fn bundle(&self, signed: &SignedBundleHead, body: &Body) -> Result<(), Refusal> {
         let head = &signed.head;
-        require(self.config.is_validator(head.author), "a bundle of a node that is no validator")?;
+        require(self.config.is_validator(head.author), "a bundle from a node that is not a validator")?;
         let is_small = head.commands as usize <= BUNDLE_COMMANDS_MAX && head.bytes(body) <= room(self.config);
         require(is_small && head.commands > 0, "a bundle that is empty or too large")?;
         let is_signed = self.keys.is_signed(head.author, Purpose::Bundle, head, &signed.signature);
@@ -130,11 +132,11 @@ impl Judge<'_> {
         require(commands.next().is_none(), "a bundle with too many commands")
     }
 
-    /// Checks a block that [is whole](Block::is_whole). The answer depends on the blocks before it alone, so that all honest validators give the
-    /// same. `is_known`: the bundle was checked under this configuration.
+    /// Validates a [complete](Block::is_complete) block. The result depends only on the preceding blocks, so all honest
+    /// validators agree. `is_known` returns whether a bundle was already validated under this configuration.
     ///
     /// # Errors
-    /// Why it is invalid.
+    /// Returns the reason why the block is invalid.
     pub fn block(&self, block: &Block, is_known: impl Fn(&SignedBundleHead, &Body) -> bool) -> Result<(), Refusal> {
         let header = &block.header;
         self.header(header)?;
@@ -145,7 +147,7 @@ impl Judge<'_> {
         for (signed, body) in block.bundles() {
             let last = numbers.entry(signed.head.author).or_default();
             let is_due = is_due(&signed.head, *last, header.time_ms) || failpoint(Failpoint::BundlesRepeated);
-            require(is_due, "a bundle that is repeated, or out of its time")?;
+            require(is_due, "a bundle that is repeated or outside its validity period")?;
             *last = signed.head.number;
             if !is_known(signed, body) {
                 self.bundle(signed, body)?;
@@ -156,7 +158,7 @@ impl Judge<'_> {
 
     fn header(&self, header: &Header) -> Result<(), Refusal> {
         let (tip, config) = (self.tip, self.config);
-        require(header.height == tip.height + 1 && header.parent == tip.hash(), "a block of another parent")?;
+        require(header.height == tip.height + 1 && header.parent == tip.hash(), "a block with the wrong parent")?;
         require(header.time_ms >= tip.time_ms, "a block that is older than its parent")?;
         let is_in_range = match (tip.monotonic_ms, header.monotonic_ms) {
             (Some(parent_ms), Some(ms)) => (parent_ms..=parent_ms + ELAPSED_MS_MAX).contains(&ms),
@@ -169,27 +171,29 @@ impl Judge<'_> {
         )?;
         if let Some(evidence) = &header.evidence {
             let is_new = config.is_validator(evidence.slot().validator) && tip.lacks(evidence);
-            require(is_new && evidence.is_proof(self.keys), "evidence that proves nothing new")?;
+            require(is_new && evidence.is_proof(self.keys), "invalid or outdated evidence")?;
         }
         if let Some(approved) = &header.change {
             // BFT-20
             let content = (config.number, &approved.change);
             let is_right = |node, signature| self.keys.is_signed(node, Purpose::Approval, &content, &signature);
-            require(approved.approvals.are_quorum(config, is_right), "a change that no quorum has approved")?;
-            require(config.changed(&approved.change).is_ok(), "a change that is not possible")?;
-            require(header.bundles.is_empty(), "a change beside commands")?;
+            require(approved.approvals.are_quorum(config, is_right), "a configuration change that no quorum has approved")?;
+            require(config.changed(&approved.change).is_ok(), "an invalid configuration change")?;
+            require(header.bundles.is_empty(), "a block that has both a configuration change and commands")?;
         }
         Ok(())
     }
 
-    /// BFT-8: whether a block's time is ahead of this node's clock. Such a block waits: it is not invalid, since its time may come.
+    /// BFT-8: returns whether a block's time is ahead of this node's clock. Such a block is deferred, not rejected,
+    /// because the clock may catch up.
     pub fn is_early(&self, header: &Header, clock_ms: u64) -> bool {
         let latest = clock_ms.saturating_add(self.config.settings.clock_offset_ms);
         header.time_ms > latest.max(self.tip.time_ms) && !failpoint(Failpoint::TimeBelieved)
     }
 }
 
-/// BFT-12: whether a block of this time may have a bundle, after the author's bundle of number `last`.
+/// BFT-12: returns whether a block with time `time_ms` may include the bundle. `last` is the number of its author's
+/// previous bundle.
 pub fn is_due(head: &BundleHead, last: u64, time_ms: u64) -> bool {
     head.number > last && (head.from_ms..=head.until_ms).contains(&time_ms)
 }

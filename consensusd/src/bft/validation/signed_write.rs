@@ -1,11 +1,12 @@
-//! Verifies a client's signature of a write. The signed text is `mareedb_trust`'s, by which clients sign.
+//! Verifies a client's signature of a write. The signed text is defined in `mareedb_trust`, which clients use for
+//! signing.
 
 use mareedb_ipc::wire::RandomId;
 use mareedb_ipc::wire::lasting::command::{ClientSignature, CompareOp, CompareTarget, Op, Txn};
 use mareedb_ipc::wire::lasting::expiry::Life;
 use mareedb_trust::signed_write::{Branch, Operand, Operator, SignedText};
 
-/// The text that a client signs for this write. `None`: it has something that the text cannot say.
+/// Returns the text that a client signs for this write, or `None` if the format cannot express the transaction.
 pub(crate) fn text(cluster: RandomId, idempotency_key: &str, txn: &Txn, expires_unix_ms: u64) -> Option<SignedText> {
     let mut text = SignedText::new(&cluster.to_string(), idempotency_key, expires_unix_ms);
     for compare in &txn.compare {

@@ -1,4 +1,5 @@
-//! When this node must not vote: before the others have told it its last vote, on a disk that is old or full, and beside a clone.
+//! Determines when this node must not vote: before the last-vote check completes, if its disk is outdated or full, or
+//! if it has a clone.
 
 use super::Validator;
 use crate::bft_types::block::{Block, room};
@@ -7,7 +8,7 @@ use mareedb_ipc::wire::NodeId;
 use mareedb_ipc::wire::lasting::bft::Abstention;
 
 impl Validator {
-    /// Why this node does not vote at the next height; `None`: it does.
+    /// Returns the reason why this node abstains at the next height, or `None` if it votes.
     pub(super) fn abstention(&self) -> Option<Abstention> {
         if !self.config.is_validator(self.me) {
             Some(Abstention::Joining)
@@ -24,31 +25,32 @@ impl Validator {
         }
     }
 
-    /// Whether the log takes another block now.
+    /// Returns whether the log can accept another block now.
     pub(super) fn takes_blocks(&self) -> bool {
-        // In quarantine nothing is purged, and the log must not fill the disk.
+        // The log is not purged during quarantine, and must not fill the disk.
         let has_room = !(self.surroundings.is_quarantined && self.surroundings.is_log_full);
         has_room && self.tip.height > 0 && !self.is_installing && !self.storage.is_congested()
     }
 
-    /// Bytes by which the largest block exceeds this node's rings.
+    /// Returns the number of bytes by which the maximum block size exceeds what this node's rings can carry.
     pub(super) fn missing_ring_bytes(&self) -> usize {
         let largest = usize::try_from(self.config.settings.block_bytes).unwrap_or(usize::MAX);
         largest.saturating_sub(self.io.rpc.command_limit().own())
     }
 
-    /// The room for bundles in a block that this node's rings carry.
+    /// Returns the capacity for bundles in the largest block that fits this node's rings.
     pub(super) fn own_room(&self) -> usize {
         room(&self.config).saturating_sub(self.missing_ring_bytes())
     }
 
-    /// Whether this node's rings carry a block. With small rings it still votes for small blocks, since the one that lowers the setting needs a quorum.
+    /// Returns whether `block` fits this node's rings. A node with small rings still votes for small blocks, because
+    /// the block that lowers the size limit needs a quorum.
     pub(super) fn carries(&self, block: &Block) -> bool {
         self.missing_ring_bytes() == 0
             || block.bundles().map(|(signed, body)| signed.head.bytes(body)).sum::<usize>() <= self.own_room()
     }
 
-    /// BFT-3: takes the last vote that a member has of this node.
+    /// BFT-3: handles a member's report of the last vote that it received from this node.
     pub(super) fn last_vote_told(&mut self, from: NodeId, number: u64, vote: Option<SignedVote>) {
         if !self.doubt.answered(from, number) {
             return;
@@ -63,7 +65,7 @@ impl Validator {
             let height = signed.slot().height;
             tracing::error!(
                 height,
-                "STALE_DISK: {} has a vote of this node that its journal lacks: its data directory is an older copy. It votes again after that height",
+                "STALE_DISK: {} holds a vote from this node that is missing from the local journal, so this data directory is an outdated copy. This node resumes voting after that height",
                 self.config.name(from)
             );
             self.doubt.abstains_until = height;
@@ -73,17 +75,17 @@ impl Validator {
         self.status_at = 0;
     }
 
-    /// BFT-15: the height that this node names for a read; `None`: it does not know yet what it has signed.
+    /// BFT-15: returns the height that this node reports for a read, or `None` if it cannot be sure what it has signed.
     pub(super) fn claim(&self) -> Option<u64> {
         let highest = self.tip.height.max(self.precommitted).max(self.doubt.abstains_until);
         (self.doubt.is_cleared() && !self.is_cloned).then_some(highest)
     }
 
-    /// BFT-4: this node signs nothing more, until its process starts again.
+    /// BFT-4: stops this node from signing until the process restarts.
     pub(super) fn stop_as_clone(&mut self) {
         if !self.lies() && !std::mem::replace(&mut self.is_cloned, true) {
             tracing::error!(
-                "CLONED: a vote that this node has not signed has its signature. It votes no more: see docs/runbooks/validator.md"
+                "CLONED: another process has signed a vote with this node's key. This node has stopped voting: see docs/runbooks/validator.md"
             );
         }
     }

@@ -1,4 +1,4 @@
-//! Sends this node's bundles, and checks those of the others.
+//! Broadcasts this node's bundles and validates those of its peers.
 
 use super::Validator;
 use crate::bft::io::To;
@@ -13,25 +13,26 @@ impl Validator {
         let (clock_ms, offset_ms) =
             (self.io.clock.time_ms().max(self.tip.time_ms), self.config.settings.clock_offset_ms);
         if signed.head.author != from {
-            return self.blame(from, "a bundle of another author");
+            return self.blame(from, "another node's bundle");
         }
         if signed.head.from_ms > clock_ms + offset_ms || !self.pool.wants(signed, &self.tip) {
             return;
         }
         if body.hash() != signed.head.body {
-            return self.blame(from, "a bundle with other commands than it names");
+            return self.blame(from, "a bundle whose commands do not match its hash");
         }
         match self.judge().bundle(signed, body) {
             Ok(()) => self.pool.add(bundle, self.now),
             Err(Refusal::Malformed(what)) if self.peers.of(from).height == self.tip.height => self.blame(from, what),
-            // It may go by another configuration.
-            Err(why) => tracing::debug!(%from, %why, "a bundle is dropped"),
+            // The sender may be using a different configuration.
+            Err(why) => tracing::debug!(%from, %why, "dropped a bundle"),
         }
     }
 
-    /// Makes a bundle of the commands that wait, and sends it to all.
+    /// Bundles the queued commands and broadcasts the bundle.
     pub(super) fn send_bundle(&mut self) {
-        // A block with the time of a slow clock would begin TTLs in the past. The commands are rejected when their time is over.
+        // A block timed by a slow clock would start TTLs in the past. The commands stay queued and are rejected at
+        // their deadline.
         if self.author.waiting_since().is_none() || self.surroundings.is_clock_behind {
             return;
         }

@@ -1,4 +1,4 @@
-//! Gets what this node has missed, and gives others what they have: blocks with their certificates, or else a snapshot.
+//! Catches up with peers and lets them catch up, using blocks with commit certificates or, failing that, a snapshot.
 
 use super::{Event, Validator};
 use crate::bft::io::{GROUP, To};
@@ -14,17 +14,17 @@ use mareedb_ipc::wire::storage::{StorageAnswer, StorageRequest};
 use mareedb_ipc::wire::{NodeId, encode};
 use std::sync::atomic::Ordering;
 
-/// Bytes of the blocks in one answer, unless the first one is larger.
+/// Maximum size of the blocks in one response, unless the first block alone is larger.
 const ANSWER_BYTES: usize = 512 << 10;
-/// Blocks of one answer: their signatures are verified in one turn of the main loop.
+/// Maximum number of blocks in one response. Their signatures are verified in one iteration of the main loop.
 const ANSWER_BLOCKS: usize = 64;
-/// Blocks count as being decided if a validator has voted within so long.
+/// Consensus is considered to be progressing if a quorum has voted within this time.
 const MOVING_MS: u64 = 200;
-/// After so many transfers that have failed an operator is called. The attempts go on.
+/// Number of failed transfers after which an operator is alerted. Retries continue.
 const FAILURES_MAX: u64 = 10;
 
 impl Validator {
-    /// Reads the blocks after so many entries for a member. BFT-14: one request of each at a time.
+    /// Reads the blocks starting at log index `from` for a member. BFT-14: each member is served one request at a time.
     pub(super) fn serve_blocks(&mut self, node: NodeId, from: u64) {
         if from < self.retention.first || self.tip.height == 0 {
             return self.send(To::One(node), Message::Blocks(from, None));
@@ -61,9 +61,10 @@ impl Validator {
         self.send(To::One(node), Message::Blocks(from, blocks));
     }
 
-    /// Takes the answer to a request for the blocks after so many entries. Some of them may have come by votes meanwhile.
+    /// Handles the response to a request for the blocks starting at log index `from`. Some of them may have been
+    /// decided locally in the meantime.
     pub(super) fn blocks_fetched(&mut self, node: NodeId, from: u64, blocks: Option<Vec<(Block, Certificate)>>) {
-        // To a request of the run before, whose last blocks had not reached the disk.
+        // The response is for the previous run, whose last blocks did not reach the disk.
         if from > self.tip.entries {
             return;
         }
@@ -93,26 +94,27 @@ impl Validator {
         }
     }
 
-    /// BFT-7: a block counts if it follows this node's tip, and a quorum of the validators there has precommitted it. Honest ones among them
-    /// have checked the rest.
+    /// BFT-7: checks that a fetched block extends this node's tip and was precommitted by a quorum of that height's
+    /// validators. The honest ones among them have validated its contents.
     fn check_fetched(&mut self, block: &Block, certificate: &Certificate) -> Result<(), &'static str> {
         let header = &block.header;
         if header.height != self.tip.height + 1 || header.parent != self.tip.hash() {
             return Err("a block that does not follow the last one");
         }
-        // This node's own vote may be from before its disk was put back.
+        // This node's own vote may predate a rollback of its disk.
         let is_signed = |signed: &SignedVote| match signed.slot().validator == self.me {
             true => signed.is_signed(&self.keys),
             false => self.witness.verify(signed, &self.keys),
         };
         if !certificate.proves((header.height, header.id()), &self.config, is_signed) {
-            return Err("a block with a certificate that is forged");
+            return Err("a block with a forged commit certificate");
         }
         let is_whole = block.is_whole(|signed, body| self.pool.has(signed, body));
-        is_whole.then_some(()).ok_or("a block with other commands than its header names")
+        is_whole.then_some(()).ok_or("a block whose commands do not match its header")
     }
 
-    /// Asks for blocks or a snapshot, if this node needs them. BFT-16: a copy in quarantine is replaced by a snapshot, too.
+    /// Requests blocks or a snapshot if this node needs them. BFT-16: a quarantined replica is also replaced by a
+    /// snapshot.
     pub(super) fn catch_up(&mut self) {
         self.offers.expire(self.now);
         let is_far = self.is_far_behind() || self.abstention().is_some();
@@ -133,7 +135,7 @@ impl Validator {
         let height = certain.max(self.tip.height);
         let has_voted =
             |node| self.peers.get(node).and_then(|peer| peer.voted_at).is_some_and(|at| self.now < at + MOVING_MS);
-        // While too few vote, the same votes are sent again and again.
+        // Require a quorum, because without one the same votes are resent indefinitely.
         let is_moving = self.config.validators().filter(|node| has_voted(*node)).count() + usize::from(!is_passed)
             >= self.config.quorum();
         if let Some(height) = self.transfer.wish(height, is_moving, &self.config, self.now) {
@@ -160,7 +162,8 @@ impl Validator {
         }
     }
 
-    /// storaged has a whole snapshot with the right root, or not. One that ends within the log replaces only a copy in quarantine (TL-6).
+    /// Handles the end of a download. On success, storaged holds a complete snapshot with the expected root. A snapshot
+    /// that is not ahead of the log is installed only to replace a quarantined replica (TL-6).
     pub(super) fn snapshot_received(&mut self, result: Result<(), String>) {
         let Some(receiving) = self.transfer.receiving.clone() else {
             return;
@@ -176,7 +179,8 @@ impl Validator {
         }
         let meta = SnapshotMeta { last_applied: offer.tip.last(), membership: None };
         self.is_installing = is_ahead;
-        // Either request purges the log up to the snapshot's end, and so perhaps the last block, from which a start reads the tip.
+        // Both requests purge the log up to the end of the snapshot. That may remove the last block, from which
+        // recovery reads the tip.
         self.save_anchors(None);
         let request = if is_ahead {
             StorageRequest::FinishInstall { group: GROUP, install, meta }
@@ -188,7 +192,7 @@ impl Validator {
             let result = match finished.await {
                 Some(StorageAnswer::Snapshot(_)) => Ok(()),
                 Some(StorageAnswer::Failed { message }) => Err(message),
-                _ => Err("storaged has not installed it".into()),
+                _ => Err("storaged did not install the snapshot".into()),
             };
             Event::Installed(result, is_ahead)
         });
@@ -204,10 +208,10 @@ impl Validator {
             Ok(()) => {
                 self.transfer = Transfer::default();
                 self.retention.first = self.retention.first.max(offer.tip.entries);
-                // Until the main loop knows that the quarantine is over.
+                // Avoid another transfer before the main loop notices that the quarantine is over.
                 self.surroundings.wants_copy = false;
                 if is_ahead {
-                    tracing::info!(from, height = offer.tip.height, "a snapshot is installed");
+                    tracing::info!(from, height = offer.tip.height, "installed a snapshot");
                     self.journal.end_height(&mut self.storage);
                     self.author.lose_track();
                     self.fetch.purged.clear();
@@ -216,25 +220,25 @@ impl Validator {
                 }
             }
             Err(why) => {
-                tracing::warn!(from, why, "a snapshot has failed; another one follows");
+                tracing::warn!(from, why, "snapshot transfer failed; retrying");
                 self.transfer.fail(format!("{why} ({from})"), self.now);
             }
         }
         self.apply_again();
     }
 
-    /// What this node does to replace its copy.
+    /// Returns the progress of rebuilding this node's replica.
     pub fn healing(&self) -> Healing {
         match (&self.transfer.receiving, &self.transfer.failure) {
             (Some(receiving), _) => {
                 Healing::Copying { from: receiving.from, bytes: receiving.bytes.load(Ordering::Relaxed) }
             }
             (None, Some(why)) if self.transfer.failures() >= FAILURES_MAX => {
-                Healing::NeedsOperator(format!("{} copies have failed, the last one: {why}", self.transfer.failures()))
+                Healing::NeedsOperator(format!("{} snapshot transfers have failed; last error: {why}", self.transfer.failures()))
             }
-            (None, Some(why)) => Healing::Waiting(format!("the last copy failed: {why}")),
+            (None, Some(why)) => Healing::Waiting(format!("the last snapshot transfer failed: {why}")),
             (None, None) => Healing::Waiting(format!(
-                "{} validators have to offer a snapshot with one root",
+                "{} validators must offer a snapshot with the same root",
                 self.config.tolerance() + 1
             )),
         }

@@ -1,4 +1,4 @@
-//! Logs a decided block, and purges the log.
+//! Commits decided blocks to the log, and purges the log.
 
 use super::{Event, Validator};
 use crate::bft::io::{GROUP, To};
@@ -15,15 +15,15 @@ use crate::rt;
 use mareedb_ipc::wire::LogPosition;
 use mareedb_ipc::wire::storage::{StorageAnswer, StorageRequest, ToStorage};
 
-/// The log is looked at so often.
+/// Interval between checks of whether to purge the log.
 const PURGE_MS: u64 = 500;
 
-/// Where the log begins.
+/// The state of log purging.
 pub(super) struct Retention {
-    /// Its first index.
+    /// The first index of the log.
     pub(super) first: u64,
-    /// Where the last block begins, or an earlier index. That block is never purged: perhaps no other node has decided it, and a snapshot needs
-    /// several. A start reads the tip from it, too.
+    /// A lower bound on the first index of the last block. That block is never purged: no other node may have decided
+    /// it yet, and a snapshot needs offers from several. Recovery also reads the tip from it.
     last_block: u64,
     is_purging: bool,
     look_at: u64,
@@ -36,7 +36,7 @@ impl Retention {
 }
 
 impl Validator {
-    /// Queues the entries of the next block, has them applied, and goes on from it.
+    /// Queues a decided block to be appended and applied, and advances the tip.
     pub(super) fn commit(&mut self, block: Block, certificate: Certificate) {
         let (header, round) = (block.header.clone(), certificate.round);
         let Logged { tip, config, entries } = self.tip.log(&self.config, block, certificate);
@@ -46,11 +46,11 @@ impl Validator {
         }
         self.storage.write(ToStorage::Append { group: GROUP, entries });
         self.retention.last_block = self.tip.entries;
-        let last = tip.last().expect("a block has an entry");
+        let last = tip.last().expect("a block has at least one entry");
         let mut calls = self.author.decided(&header, self.tip.entries, &tip);
         if header.seals {
             self.is_seal_wanted = false;
-            // It has one outcome. Other calls get the next seal.
+            // A seal's outcome goes to one call. The others wait for the next seal.
             calls.extend(self.seal_calls.pop().map(|call| (last.index, call)));
         }
         self.storage.apply(last, calls);
@@ -68,10 +68,10 @@ impl Validator {
                     node,
                     slot.height,
                     slot.round,
-                    "VALIDATOR_LIED: it has signed two different votes for one step"
+                    "VALIDATOR_LIED: a validator signed two conflicting votes for the same step: see docs/runbooks/validator.md"
                 );
             }
-            // This process never does that.
+            // This process never equivocates, so a clone must have signed one of the votes.
             if slot.validator == self.me && self.first_voted.is_some_and(|first| first <= slot.height) {
                 self.stop_as_clone();
             }
@@ -86,7 +86,7 @@ impl Validator {
         false
     }
 
-    /// Takes a later tip, and the configuration there if that is another one.
+    /// Advances to a later tip. `config` is the configuration at that tip, if it has changed.
     pub(super) fn move_to(&mut self, tip: Tip, config: Option<ClusterConfig>) {
         (self.tip, self.tip_at, self.height) = (tip, self.now, None);
         self.restored.clear();
@@ -120,7 +120,7 @@ impl Validator {
         self.pool = pool;
     }
 
-    /// Queues the record from which a start goes on: with the present tip, and with the one that is about to follow.
+    /// Queues the recovery record, with both the current tip and the one that is about to replace it.
     pub(super) fn save_anchors(&mut self, next: Option<(&Tip, &ClusterConfig)>) {
         let installing = self.transfer.receiving.as_ref().filter(|_| self.is_installing);
         let next = next.or(installing.map(|it| (&it.offer.tip, &it.offer.config)));
@@ -130,14 +130,14 @@ impl Validator {
         self.storage.write(anchors.save());
     }
 
-    /// How many entries the log has.
+    /// Returns the number of entries in the log.
     pub fn log_entries(&self) -> u64 {
         self.tip.entries - self.retention.first
     }
 
-    /// Purges a log that is too large. What members need to catch up stays, within bounds (ADR 21).
+    /// Purges the log if it is too large. Entries that members need to catch up are retained, within limits (ADR 21).
     pub(super) fn purge_log(&mut self) {
-        // TL-6: a copy in quarantine applies nothing, and its next state needs the log.
+        // TL-6: a quarantined replica applies nothing, and its rebuilt state will need the log.
         if self.now < self.retention.look_at || self.retention.is_purging || self.surroundings.is_quarantined {
             return;
         }
@@ -176,7 +176,7 @@ impl Validator {
 
     pub(super) fn purge_upto(&mut self, upto: Option<LogPosition>) {
         self.retention.is_purging = false;
-        // A rebuild may take the state back.
+        // A rebuild may roll the state back.
         let is_free = !self.surroundings.is_quarantined && self.transfer.receiving.is_none();
         if let Some(upto) = upto.filter(|upto| is_free && upto.index >= self.retention.first) {
             self.retention.first = upto.index + 1;

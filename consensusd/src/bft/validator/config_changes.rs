@@ -8,49 +8,49 @@ use crate::bft_types::config::Change;
 use crate::bft_types::messages::Message;
 use mareedb_ipc::wire::NodeId;
 
-/// A node that joins may lack so many blocks when it begins to vote.
+/// Maximum lag, in blocks, at which a joining node may start to vote.
 const CLOSE_HEIGHTS: u64 = 64;
 
 impl Validator {
-    /// Approves a change for this node's operator.
+    /// Approves a change on behalf of this node's operator.
     ///
     /// # Errors
-    /// Why this node does not.
+    /// Returns an error if the change is invalid, or if this node is not a validator or has too many pending approvals.
     pub fn approve(&mut self, change: Change) -> Result<(), String> {
         if !self.config.is_validator(self.me) {
-            return Err("this node is no validator yet".into());
+            return Err("this node is not a validator yet".into());
         }
         self.config.changed(&change)?;
         if !self.approvals.approve(change, self.now) {
-            return Err(format!("this node approves {APPROVALS_MAX} changes already"));
+            return Err(format!("this node already has {APPROVALS_MAX} pending approvals, which is the maximum"));
         }
         self.send_approvals();
         Ok(())
     }
 
-    /// Approves a change for as long as this is called again and again.
+    /// Approves a change for as long as this method is called periodically.
     pub fn keep_approving(&mut self, change: Change) {
         self.approvals.renew(change, self.now);
     }
 
-    /// Ends this node's approvals of some changes. Returns whether there was one.
+    /// Withdraws this node's approvals of the changes that match `predicate`. Returns whether there were any.
     pub fn withdraw(&mut self, which: impl Fn(&Change) -> bool) -> bool {
         self.approvals.withdraw(self.me, which)
     }
 
-    /// MEM-6: whether a block raises the level above what a member knows. A faulty proposer may use approvals that were
-    /// withdrawn when that member was downgraded.
+    /// MEM-6: returns whether a block raises the format level above what a member supports. A faulty proposer may use
+    /// approvals that were withdrawn when that member was downgraded.
     pub(super) fn locks_member_out(&self, header: &Header) -> bool {
         let change = header.change.as_ref().map(|approved| &approved.change);
         matches!(change, Some(Change::Raise(level)) if *level > self.surroundings.common_level)
     }
 
-    /// The changes that some validator approves.
+    /// Returns the changes that at least one validator approves.
     pub fn pending(&self) -> Vec<Approved> {
         self.approvals.all()
     }
 
-    /// Whether a node says that it lacks next to none of the blocks.
+    /// Returns whether `node` reports a height close to this node's tip.
     pub fn is_close(&self, node: NodeId) -> bool {
         let status = self.peers.get(node).and_then(|peer| peer.status(self.now));
         status.is_some_and(|status| status.height > 0 && status.height.abs_diff(self.tip.height) <= CLOSE_HEIGHTS)

@@ -1,4 +1,4 @@
-//! Sends the validator's messages, and passes each one that comes to the part that it is for.
+//! Sends the validator's messages, and dispatches incoming messages to their handlers.
 
 use super::Validator;
 use crate::bft::io::To;
@@ -8,11 +8,11 @@ use crate::rpc::frame::Frame;
 use mareedb_ipc::wire::NodeId;
 use mareedb_ipc::wire::peer::Way;
 
-/// The status is sent so often.
+/// Interval between status messages.
 const STATUS_MS: u64 = 250;
 
 impl Validator {
-    /// Sends a message at once. Votes take the way through the journal.
+    /// Sends a message immediately. Votes must pass through the journal first.
     pub(super) fn send(&mut self, to: To, message: Message) {
         #[cfg(any(feature = "faults", feature = "simulation"))]
         if let Some(mut liar) = self.liar.take() {
@@ -27,16 +27,17 @@ impl Validator {
         self.io.rpc.send_to_members(way, self.config.members().filter(is_receiver), &Frame::Bft(message));
     }
 
-    /// Notes that a member has sent what no honest one does, and does not listen to it for a while.
+    /// Records a protocol violation by `node` and mutes it temporarily. `violation` is a noun phrase that describes
+    /// what it sent.
     pub(super) fn blame(&mut self, node: NodeId, what: &str) {
         let peer = self.peers.of(node);
         if peer.fault(self.now).is_none() {
-            tracing::error!(node = self.config.name(node), "VALIDATOR_FAULTY: it has sent {what}");
+            tracing::error!(node = self.config.name(node), "VALIDATOR_FAULTY: a validator sent {what}");
         }
         peer.set_fault(what.to_owned(), self.now);
     }
 
-    /// Takes a message whose link has proved its sender.
+    /// Handles a message from an authenticated sender.
     pub fn heard(&mut self, from: NodeId, message: Message, now: u64) {
         self.now = now;
         if self.is_removed || self.peers.of(from).is_muted(now) {
@@ -68,14 +69,14 @@ impl Validator {
             }
             Message::LastVote(number, vote) => self.last_vote_told(from, number, vote),
             Message::Height(number, height) => self.reads.answered(from, number, height),
-            // Also of one that is a validator at the next height only.
+            // Accept these from any member, because it may become a validator at the next height.
             Message::Vote(..) | Message::Proposal(..) | Message::Proof(..) => self.vote_heard(from, message),
             _ if !is_validator => {}
             Message::Bundle(bundle) => self.bundle_heard(from, *bundle),
             Message::Dissent(votes) => {
                 let mut votes = votes.iter().take(DISSENT_MAX);
                 if !votes.all(|signed| self.witness.compare(signed, &self.keys)) {
-                    self.blame(from, "a vote with a wrong signature");
+                    self.blame(from, "a vote with an invalid signature");
                 }
             }
             Message::Snapshot(height, offered) => self.transfer.offered(from, height, offered, now),

@@ -1,4 +1,5 @@
-//! Works on the height after the tip: begins it when there is a reason, feeds the engine, proposes, and checks what others propose.
+//! Drives the height after the tip: starts it on demand, feeds the engine, proposes blocks, and validates other nodes'
+//! proposals.
 
 use super::Validator;
 use crate::bft::core::{Core, Input, Output};
@@ -14,43 +15,49 @@ use mareedb_trust::hash::Hash;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Instant;
 
-/// Without commands a block is decided so often, so that the votes show who takes part.
+/// Interval between blocks in an idle cluster. Their votes show which validators are participating.
 const IDLE_MS: u64 = 10_000;
-/// When the proposal has not come after so long, the others are told that this node waits: the proposer may know of no reason for a block.
+/// Time without a proposal after which this node announces that it is waiting. The proposer may not know that a block
+/// is needed.
 const REMIND_MS: u64 = 20;
-/// Round trips that a proposer gets beside the configured time: it may decide later than this node, and a large block needs some.
+/// Round trips added to the configured propose timeout. The proposer may decide the previous height later than this
+/// node, and a large block needs several round trips.
 const ROUND_TRIPS: u64 = 4;
-/// What a proposer gets at most for a large bundle, since a faulty one may use it to be late. On slower links later rounds wait longer.
+/// Maximum extension of the propose timeout for a large bundle, because a faulty proposer can use it to stall. Slower
+/// links rely on the longer timeouts of later rounds.
 const TRANSFER_MS_MAX: u64 = 1_000;
-/// A node that is further behind fetches blocks, and votes for none of them.
+/// Lag, in blocks, above which a node fetches blocks instead of voting.
 const BEHIND_MAX: u64 = 4;
-/// Proposals of one round that are checked. The second one is evidence, and may still be the one that is decided (BFT-14).
+/// Maximum number of proposals validated per round. A second one is evidence of equivocation, but may still be decided
+/// (BFT-14).
 const PROPOSALS_MAX: usize = 2;
 
 /// A height that is being decided.
 pub(super) struct Height {
     pub(super) core: Core,
-    /// The blocks that were proposed; `None`: it is invalid.
+    /// The proposed blocks by id, with `None` for an invalid block.
     blocks: BTreeMap<Hash, Option<Block>>,
-    /// Those that the engine has taken. It refuses a third one of a round, which may be proposed again in a later one.
+    /// The blocks that the engine has accepted. It rejects the third block of a round, which may be re-proposed in a
+    /// later round.
     taken: BTreeSet<Hash>,
-    /// The proposals that the engine has got.
+    /// The proposals passed to the engine.
     proposals: Vec<SignedVote>,
     pub(super) began: Instant,
-    /// The monotonic time that this node would have proposed then.
+    /// The monotonic time that this node would have proposed at the start of the height.
     pub(super) started_ms: Option<u64>,
-    /// The present round, and since when it is that.
+    /// The current round and its start time.
     pub(super) round: (u32, u64),
     has_reminded: bool,
 }
 
-/// Whether the engine has come to each vote that the journal has of this node. If not, it may have lost its lock.
+/// Returns whether the replay reproduced all of this node's votes in the journal. If not, the engine may have lost its
+/// lock.
 fn is_replayed(me: NodeId, journal: &[Input], outputs: &[Output]) -> bool {
     let mut own = journal.iter().filter_map(Input::slot).filter(|slot| slot.validator == me);
     own.all(|slot| {
         outputs.iter().any(|output| match output {
             Output::Vote(signed) => signed.slot() == slot,
-            // A new proposal follows from nothing: it is an input.
+            // A new proposal is itself an input and is not derived from others.
             Output::Journal(input) => slot.step == Step::Propose && input.slot() == Some(slot),
             _ => false,
         })
@@ -58,12 +65,12 @@ fn is_replayed(me: NodeId, journal: &[Input], outputs: &[Output]) -> bool {
 }
 
 impl Validator {
-    /// Whether an honest validator is so far ahead that votes would be of no use.
+    /// Returns whether an honest validator is so far ahead that voting would be useless.
     pub(super) fn is_far_behind(&self) -> bool {
         self.peers.certain_height(&self.config, self.now) > self.tip.height + BEHIND_MAX
     }
 
-    /// How long the first round of a height waits for its proposal.
+    /// Returns the propose timeout of round 0.
     pub(super) fn propose_ms(&self) -> u64 {
         let transfer_ms = match self.pool.is_empty() {
             true => 0,
@@ -72,17 +79,18 @@ impl Validator {
         self.propose_ms + ROUND_TRIPS * self.surroundings.round_trip_ms + transfer_ms
     }
 
-    /// Whether a block with this [`Header::clock_ms`] may have a seal. One that is being computed would be lost by the next.
+    /// Returns whether a block with this [`Header::clock_ms`] may request a seal. A new seal would discard one that is
+    /// still being computed.
     fn may_seal(&self, clock_ms: u64) -> bool {
         !self.surroundings.is_sealing && clock_ms >= self.tip.sealed_ms + SEAL_GAP_MS
     }
 
     fn wants_block(&self) -> bool {
-        // A node that has started shows that it votes again.
+        // After a restart, a block shows the peers that this node is voting again.
         let is_new = self.first_voted.is_none();
         is_new
             || !self.pool.is_empty()
-            // A block after its time ends a bundle that no pool takes any more.
+            // A bundle that mempools no longer accept is resolved only by a block past its validity period.
             || self.author.has_outdated(self.block_time())
             || !self.restored.is_empty()
             || self.early.has(self.tip.height + 1)
@@ -92,7 +100,7 @@ impl Validator {
             || self.approvals.approved(&self.config).is_some()
     }
 
-    /// Begins the next height, unless it has begun or this node does not vote.
+    /// Starts the next height, unless it has already started or this node is not voting.
     pub(super) fn begin_height(&mut self) {
         if self.height.is_some() || self.abstention().is_some() || self.is_far_behind() {
             return;
@@ -116,7 +124,7 @@ impl Validator {
         if !is_replayed(self.me, &inputs, &outputs) {
             tracing::error!(
                 height,
-                "BFT-2: the journal does not lead to the votes in it. This node votes again after that height"
+                "BFT-2: replaying the journal did not reproduce its votes. This node resumes voting after that height"
             );
             self.doubt.abstains_until = height;
             return self.save_anchors(None);
@@ -126,9 +134,9 @@ impl Validator {
             _ => None,
         });
         let taken = taken.collect();
-        // A vote that the crash came before is new.
+        // Journal only new inputs, such as a vote that was not recorded before the crash.
         outputs.retain(|output| !matches!(output, Output::Journal(input) if inputs.contains(input)));
-        // The crash may have come before its proposal was sent.
+        // This node may have crashed before it sent its proposal.
         let proposal = Slot { height, round: core.round(), step: Step::Propose, validator: self.me };
         let proposed = self.witness.of_round(height, proposal.round).find(|signed| signed.slot() == proposal);
         outputs.splice(..0, proposed.copied().map(Output::Vote));
@@ -149,14 +157,14 @@ impl Validator {
         self.take_early();
     }
 
-    /// Takes the messages again that were too early.
+    /// Retries the buffered messages that arrived too early.
     fn take_early(&mut self) {
         for (from, message) in self.early.take(self.tip.height + 1) {
             self.consider(from, message);
         }
     }
 
-    /// To be called in every turn: begins heights, and proposes.
+    /// Starts heights and proposes blocks. Must be called in every iteration of the main loop.
     pub(super) fn work_on_height(&mut self) {
         loop {
             let tip = self.tip.height;
@@ -178,13 +186,13 @@ impl Validator {
                 return;
             }
             if !self.wants_block() {
-                // No vote for the next height tells a node that has missed this one.
+                // Send a status now, because no votes for the next height will alert a node that missed this one.
                 self.status_at = 0;
             }
         }
     }
 
-    /// To be called every few milliseconds: timeouts, and proposals whose time may have come.
+    /// Fires elapsed timeouts and retries deferred proposals. Must be called every few milliseconds.
     pub(super) fn look_at_height(&mut self) {
         while self.abstention().is_none()
             && let Some(timeout) = self.height.as_mut().and_then(|height| height.core.take_timeout(self.now))
@@ -237,7 +245,7 @@ impl Validator {
         self.carry_out(outputs);
     }
 
-    /// Takes a vote, a proposal or a proof as it comes.
+    /// Handles an incoming vote, proposal or proof.
     pub(super) fn vote_heard(&mut self, from: NodeId, message: Message) {
         let Some(height) = message.height() else {
             return;
@@ -249,21 +257,21 @@ impl Validator {
             if is_proposal != matches!(message, Message::Proposal(..))
                 || !is_proposal && signed.slot().validator != from
             {
-                return self.blame(from, "a vote that is not its own");
+                return self.blame(from, "a malformed vote or another validator's vote");
             }
             if signed.slot().validator == from {
                 peer.voted(*signed);
                 peer.voted_at = Some(self.now);
                 self.tally.voted(from, height, self.tip.height);
                 if !self.witness.note(*signed, &self.tip, &self.keys) {
-                    return self.blame(from, "a vote with a wrong signature");
+                    return self.blame(from, "a vote with an invalid signature");
                 }
             }
         }
         self.consider(from, message);
     }
 
-    /// Passes such a message on to the engine, keeps it for later, or drops it.
+    /// Passes a consensus message to the engine, buffers it, or drops it.
     fn consider(&mut self, from: NodeId, message: Message) {
         let (next, height) = (self.tip.height + 1, message.height().unwrap_or(0));
         if height < next || height == next && !self.config.is_validator(from) {
@@ -285,7 +293,8 @@ impl Validator {
         }
     }
 
-    /// Whether this is a prevote of a round in which this node has precommitted a block: its signature is not worth verifying.
+    /// Returns whether `signed` is a prevote for a round in which this node has already precommitted a block. Its
+    /// signature is not worth verifying.
     fn is_surplus(&self, signed: &SignedVote) -> bool {
         let Slot { height, round, step, .. } = signed.slot();
         let is_own = |it: &SignedVote| {
@@ -294,22 +303,25 @@ impl Validator {
         step == Step::Prevote && self.witness.of_round(height, round).any(is_own)
     }
 
+    /// Validates a proposal and passes it to the engine, unless it must be deferred or ignored.
+    ///
     /// # Errors
-    /// What the sender has done that no honest node does.
+    /// Returns a description of the sender's protocol violation.
     fn consider_proposal(&mut self, from: NodeId, signed: SignedVote, block: Box<Block>) -> Result<(), &'static str> {
         let Some(height) = &self.height else {
             return Ok(());
         };
         let (slot, header, id) = (signed.slot(), &block.header, block.header.id());
-        // A block names the round of its first proposal, by which others are passed over.
+        // The header records the round of the block's first proposal, which determines the proposers to skip.
         let is_of_its_round = signed
             .vote
             .valid_round
             .map_or(header.round == slot.round, |valid| (header.round..slot.round).contains(&valid));
         if signed.vote.block != Some(id) || slot.validator != height.core.proposer(slot.round) || !is_of_its_round {
-            return Err("a proposal that is not in its turn, or not of its block");
+            return Err("a proposal that is out of turn or does not match its block");
         }
-        // BFT-2: the engine keeps two blocks of a round. If forged ones took these places, it would drop this node's own when the journal is replayed.
+        // BFT-2: the engine stores two blocks per round. If forged blocks filled both slots, it would drop this node's
+        // own block during journal replay.
         if slot.validator == self.me {
             if !self.witness.has(&signed.vote) && signed.is_signed(&self.keys) {
                 self.stop_as_clone();
@@ -324,7 +336,7 @@ impl Validator {
             return Ok(());
         }
         let is_new = !height.taken.contains(&id);
-        // A block that is proposed again gets a vote only if a quorum has accepted it before.
+        // Only new blocks need these checks: a re-proposed block gets a vote only if it already had a polka.
         if signed.vote.valid_round.is_none() && (self.is_stale(header) || self.locks_member_out(header)) {
             return Ok(());
         }
@@ -334,17 +346,17 @@ impl Validator {
             return Ok(());
         }
         if !self.witness.verify(&signed, &self.keys) {
-            return Err("a proposal with a wrong signature");
+            return Err("a proposal with an invalid signature");
         }
         if is_new {
             let is_known = |signed: &_, body: &_| self.pool.has(signed, body);
             // BFT-5
             if !block.is_whole(is_known) {
-                return Err("a block with other commands than its header names");
+                return Err("a block whose commands do not match its header");
             }
             let checked = self.judge().block(&block, is_known);
             if let Err(why) = &checked {
-                self.blame(slot.validator, &format!("the proposal of {why}"));
+                self.blame(slot.validator, &format!("an invalid proposal ({why})"));
             }
             if let Some(height) = &mut self.height {
                 height.blocks.insert(id, checked.is_ok().then_some(*block));
@@ -358,7 +370,7 @@ impl Validator {
         Ok(())
     }
 
-    /// Gives the engine an input of a sender, and does what follows.
+    /// Feeds an input to the engine and processes the outputs. `from` is held responsible for invalid signatures.
     fn feed(&mut self, input: Input, from: Option<NodeId>) {
         let Some(height) = &mut self.height else {
             return;
@@ -370,7 +382,7 @@ impl Validator {
             self.stop_as_clone();
         }
         if let Some(from) = from.filter(|_| has_forgery) {
-            self.blame(from, "a vote with a wrong signature");
+            self.blame(from, "a vote with an invalid signature");
         }
         self.carry_out(outputs);
     }
@@ -385,7 +397,7 @@ impl Validator {
             let block = |id: Option<Hash>| self.height.as_ref()?.blocks.get(&id?)?.clone();
             match output {
                 Output::Journal(Input::Block { round, id, is_valid: true }) => {
-                    let block = block(Some(id)).expect("BFT-5: the engine knows only blocks that are here");
+                    let block = block(Some(id)).expect("BFT-5: the engine knows only blocks that this node holds");
                     self.journal.record(number, Entry::Block(round, Box::new(block)));
                 }
                 Output::Journal(input) => {
@@ -401,12 +413,12 @@ impl Validator {
                 }
                 Output::Vote(signed) => self.journal.hold(To::All, Message::Vote(signed)),
                 Output::Proof(proof) => self.journal.hold(To::All, Message::Proof(proof)),
-                // The engine tells of its own precommit after the decision that this has completed.
+                // Defer the commit: the engine emits its own precommit after the decision that the precommit completed.
                 Output::Decided(id, certificate) => decided = decided.or(Some((block(Some(id)), certificate))),
             }
         }
         if let Some((block, certificate)) = decided {
-            self.commit(block.expect("BFT-5: the engine decides only blocks that are here"), certificate);
+            self.commit(block.expect("BFT-5: the engine decides only blocks that this node holds"), certificate);
         }
     }
 }

@@ -1,7 +1,9 @@
-//! This node's validator: takes messages, calls and the passing of time, and never waits. What does is a task, which reports back by an event.
+//! This node's validator. It handles messages, calls and timers without blocking. Work that must wait runs in a task,
+//! which reports back with an event.
 //!
-//! `dispatch.rs` takes messages, `bundles.rs` gathers commands, `abstain.rs` says whether this node may vote,
-//! `height.rs` decides the next block, `commit.rs` logs it, `catch_up.rs` gets what this node has missed, `view.rs` tells of all that.
+//! `dispatch.rs` routes messages, `bundles.rs` gathers commands, `abstain.rs` determines whether this node may vote,
+//! `height.rs` decides the next block, `commit.rs` logs it, `catch_up.rs` fetches missed blocks, and `view.rs` reports
+//! the status.
 
 mod abstain;
 mod bundles;
@@ -56,41 +58,41 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use tokio::sync::oneshot;
 
-/// What is due by time is looked at so often.
+/// Interval at which timers are checked.
 const TICK_MS: u64 = 10;
-/// Commands wait at most so long for the precommit with which their bundle would leave.
+/// Maximum time that commands wait for the precommit with which their bundle is sent.
 const BUNDLE_WAIT_MS: u64 = 25;
-/// Calls that may wait for a seal.
+/// Maximum number of calls that wait for a seal.
 const SEAL_CALLS_MAX: usize = 64;
 
-/// What the main loop knows of this node, and the validator goes by.
+/// The node state that the main loop provides to the validator.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Surroundings {
-    /// Whether storaged computes a seal.
+    /// Whether storaged is computing a seal.
     pub is_sealing: bool,
-    /// Whether the copy is in quarantine.
+    /// Whether the replica is quarantined.
     pub is_quarantined: bool,
-    /// Whether it is to be replaced now.
+    /// Whether the replica should be rebuilt from a snapshot now.
     pub wants_copy: bool,
-    /// Whether the log is too large to wait for members.
+    /// Whether the log is too large to retain entries for lagging members.
     pub is_log_full: bool,
-    /// The share of its entries that the log may keep by their bytes, in thousandths.
+    /// The fraction of its entries that the log may retain under its size limit, in thousandths.
     pub log_share: u64,
-    /// The median of the round trips to the other members, which no liar can move beyond that of an honest one.
+    /// The median round-trip time to the other members. Byzantine nodes cannot push it beyond that of an honest member.
     pub round_trip_ms: u64,
-    /// Whether this node's clock is far behind most others'.
+    /// Whether this node's clock is far behind the majority's.
     pub is_clock_behind: bool,
-    /// The highest format level that all members know, as far as they have reported theirs.
+    /// The highest format level supported by all members that have reported theirs.
     pub common_level: u32,
 }
 
 /// The result of a task.
 enum Event {
-    /// Entries from an index on, for a member that lacks them.
+    /// Log entries read for a lagging member, starting at the given index.
     Read(NodeId, u64, Vec<LogEntry>),
     Hashed(NodeId, Hashed),
     Received(Result<(), String>),
-    /// With whether the snapshot lies ahead of the log.
+    /// The result of installing a snapshot, and whether the snapshot is ahead of the log.
     Installed(Result<(), String>, bool),
     /// The last entry that may be purged.
     Purgeable(Option<LogPosition>),
@@ -100,7 +102,7 @@ enum Event {
 pub struct Validator {
     me: NodeId,
     io: Io,
-    /// How long the first round of a height waits for its proposal, where round trips take no time.
+    /// The base propose timeout of round 0, excluding network delays.
     propose_ms: u64,
     now: u64,
     surroundings: Surroundings,
@@ -109,26 +111,26 @@ pub struct Validator {
     tip: Tip,
     /// When the tip was reached.
     tip_at: u64,
-    /// The height after the tip, while this node works on it.
+    /// The height after the tip, while this node is deciding it.
     height: Option<Box<Height>>,
-    /// The journal of that height as it was found at the start, until it is replayed.
+    /// The journal entries found at startup for the height after the tip, until they are replayed.
     restored: Vec<Entry>,
     /// The highest height at which this node has precommitted a block.
     precommitted: u64,
     /// The first height at which this process has voted.
     first_voted: Option<u64>,
-    /// BFT-4: somebody else has signed with this node's key.
+    /// BFT-4: whether another process has signed with this node's key.
     is_cloned: bool,
-    /// Whether the log is about to be replaced by a snapshot, and takes no block.
+    /// Whether a snapshot is about to replace the log, which accepts no blocks in the meantime.
     is_installing: bool,
-    /// Whether more validators have said so than can lie. Until then they may need its last votes and blocks.
+    /// Whether f + 1 validators have reported this node's removal. Until then, they may need its last votes and blocks.
     is_removed: bool,
-    /// Whether a member has asked for a seal.
+    /// Whether a member has requested a seal.
     is_seal_wanted: bool,
     seal_calls: Vec<Call>,
     /// Members for whom entries are being read.
     serving: BTreeSet<NodeId>,
-    /// Validators that say that this node was removed.
+    /// Validators that have reported this node's removal.
     removed_by: BTreeSet<NodeId>,
     tick_at: u64,
     status_at: u64,
@@ -155,7 +157,7 @@ pub struct Validator {
 }
 
 impl Validator {
-    /// A validator that goes on from what its disk holds. It votes once the others have answered it (BFT-3).
+    /// Creates a validator from its restored state. It votes once the last-vote check has completed (BFT-3).
     pub fn new(restored: Restored, secret: Arc<SigningKey>, io: Io, propose_ms: u64, now: u64) -> Validator {
         let Restored { me, config, tip, .. } = restored;
         let mut validator = Validator {
@@ -202,7 +204,7 @@ impl Validator {
             tip,
             io,
         };
-        // Before any answer: others that start, and reads, rest on these votes.
+        // Load the votes before responding to any peer, because last-vote checks and reads depend on them.
         for entry in &restored.journal {
             match entry {
                 Entry::Input(Input::Vote(signed)) => validator.remember(*signed),
@@ -218,7 +220,7 @@ impl Validator {
         validator
     }
 
-    /// Takes a vote whose signature is right, and that the journal has or gets.
+    /// Records a verified vote that is in the journal or is being added to it.
     fn remember(&mut self, signed: SignedVote) {
         let slot = signed.slot();
         self.witness.keep(signed, &self.keys);
@@ -230,22 +232,22 @@ impl Validator {
         }
     }
 
-    /// The configuration of the next block.
+    /// Returns the configuration for the next block.
     pub fn config(&self) -> &ClusterConfig {
         &self.config
     }
 
-    /// The state of consensus after the last block.
+    /// Returns the consensus state after the last block.
     pub fn tip(&self) -> &Tip {
         &self.tip
     }
 
-    /// Whether this node is no member any more.
+    /// Returns whether this node was removed from the cluster.
     pub fn is_removed(&self) -> bool {
         self.is_removed
     }
 
-    /// The most that one other node has waiting here, as a share of what it may have, in percent (BFT-14).
+    /// Returns the highest buffer usage of any one node, as a percentage of the per-node limit (BFT-14).
     pub fn fullness(&self) -> usize {
         let bundles = |node| self.pool.bundles().filter(|it| it.signed.head.author == node).count();
         let bundles = self.config.members().map(bundles).max().unwrap_or(0);
@@ -253,17 +255,17 @@ impl Validator {
             .max(100 * self.early.longest() / super::future_messages::MESSAGES_MAX)
     }
 
-    /// How this node lies.
+    /// Returns the injected Byzantine behaviour, if any.
     #[cfg(any(feature = "faults", feature = "simulation"))]
     pub fn lie(&self) -> Option<super::byzantine::Lie> {
         self.liar.as_ref().map(|liar| liar.lie)
     }
 
-    /// Has this node lie in this way from now on, or stop to.
+    /// Sets or clears the injected Byzantine behaviour.
     #[cfg(any(feature = "faults", feature = "simulation"))]
     pub fn set_lie(&mut self, lie: Option<super::byzantine::Lie>) {
         if self.lie() != lie {
-            tracing::warn!(?lie, "this node lies from now on, for a test");
+            tracing::warn!(?lie, "changed the Byzantine behaviour injected for testing");
             self.liar = lie.map(|lie| super::byzantine::Liar::new(lie, self.me));
         }
     }
@@ -272,13 +274,13 @@ impl Validator {
         Judge { cluster: self.io.cluster, config: &self.config, keys: &self.keys, tip: &self.tip }
     }
 
-    /// Asks all for a block with a seal.
+    /// Requests a block with a seal from all members.
     pub fn want_seal(&mut self) {
         self.is_seal_wanted = true;
         self.send(To::All, Message::WantSeal);
     }
 
-    /// What attested reads need.
+    /// Returns a handle for attested reads.
     pub fn attester(&self) -> Attester {
         Attester {
             me: self.me,
@@ -288,12 +290,12 @@ impl Validator {
         }
     }
 
-    /// Sets what the main loop knows.
+    /// Updates the node state that the main loop provides.
     pub fn set_surroundings(&mut self, surroundings: Surroundings) {
         self.surroundings = surroundings;
     }
 
-    /// An index that covers all writes that were acknowledged before this call (LIN-1).
+    /// Returns a read index that covers all writes acknowledged before this call (LIN-1).
     pub fn confirmed_index(&mut self) -> impl Future<Output = Result<u64, ConsensusError>> + use<> {
         let (reply, index) = oneshot::channel();
         self.read(Box::new(|index| drop(reply.send(index))));
@@ -307,7 +309,7 @@ impl Validator {
         self.reads.add(reader);
     }
 
-    /// Does what is due. To be called in every turn of the main loop, after the messages.
+    /// Performs all pending work. Must be called in every iteration of the main loop, after the messages are handled.
     pub fn turn(&mut self, now: u64) {
         self.now = now;
         while let Some(event) = self.tasks.next() {
@@ -317,7 +319,8 @@ impl Validator {
             return self.author.lose_track();
         }
         while let Some((to, message)) = self.journal.release(&self.storage) {
-            // With the precommit it reaches the next proposer just in time, and has all commands that have come until then.
+            // A bundle sent with the precommit reaches the next proposer just in time, and includes every command
+            // received so far.
             if matches!(message, Message::Vote(signed) if signed.slot().step == Step::Precommit) {
                 self.send_bundle();
             }
@@ -347,7 +350,8 @@ impl Validator {
     fn tick(&mut self) {
         self.pool.advance(&self.tip, self.now);
         for bundle in self.author.tick(self.now) {
-            // The configuration may have changed since it was made. Who proposes it then is taken for a liar.
+            // The configuration may have changed since the bundle was built. Proposing an invalid bundle would mark the
+            // proposer as faulty.
             if self.judge().bundle(&bundle.signed, &bundle.body).is_ok() {
                 self.offer_bundle(bundle);
             }

@@ -1,4 +1,5 @@
-//! One validator, whose messages the test makes: interleavings that the simulation's liars do not bring about.
+//! Tests one validator with scripted messages, to cover interleavings that the simulation's Byzantine nodes do not
+//! produce.
 
 use super::*;
 use crate::bft::storage::recovery::{ANCHORS, Anchors};
@@ -18,11 +19,11 @@ use mareedb_ipc::wire::storage::{FromStorage, StorageAnswer, StorageRequest, ToS
 use mareedb_ipc::wire::{RandomId, decode};
 use mareedb_ipc::{Lane, Outbox, Role};
 
-/// A validator of seven, and the chain that it has.
+/// One validator of a seven-node cluster, and its chain.
 struct Tried {
     validator: Validator,
     chain: Chain,
-    /// In the order in which they propose. The last one is the validator.
+    /// The validators in proposer order. The last one is under test.
     nodes: Vec<NodeId>,
     node: NodeInProcess,
 }
@@ -50,7 +51,7 @@ impl Tried {
         Tried { validator: Tried::start(&chain, nodes[6], io, Vec::new()), chain, nodes, node }
     }
 
-    /// A validator whose question at the start the others have answered.
+    /// Starts a validator and completes its last-vote check.
     fn start(chain: &Chain, me: NodeId, io: Io, journal: Vec<Entry>) -> Validator {
         let (config, tip) = (chain.config.clone(), chain.tip.clone());
         let restored = Restored { me, config, tip, abstains_until: 0, first: 0, journal_last: None, journal };
@@ -69,14 +70,14 @@ impl Tried {
         self.validator = Tried::start(&self.chain, self.nodes[6], self.validator.io.clone(), journal);
     }
 
-    /// One of many valid blocks.
+    /// Returns a distinct valid block for each `number`.
     fn block(&self, number: u64) -> Block {
         let mut block = self.chain.block(Vec::new());
         block.header.time_ms += number;
         block
     }
 
-    /// A block with the first change, which a quorum has approved.
+    /// Returns a block with the first configuration change, approved by a quorum.
     fn block_with(&self, change: Change) -> Block {
         let approve = |node| (NodeId(node), self.chain.keys_of(node).sign(Purpose::Approval, &(0_u64, &change)));
         let approvals = Signatures((1..=5).map(approve).collect());
@@ -91,7 +92,7 @@ impl Tried {
         self.validator.witness.has(&self.vote(6, 0, Step::Prevote, block).vote)
     }
 
-    /// A vote of the node at this place. A proposal after the first round is that of a block of the first.
+    /// Returns a vote of `nodes[at]`. A proposal after round 0 re-proposes a block from round 0.
     fn vote(&self, at: usize, round: u32, step: Step, block: &Block) -> SignedVote {
         let (validator, height) = (self.nodes[at], block.header.height);
         let valid_round = (step == Step::Propose && round > 0).then_some(0);
@@ -99,7 +100,7 @@ impl Tried {
         Vote { slot, block: Some(block.header.id()), valid_round }.signed(&self.chain.keys_of(validator.0))
     }
 
-    /// The nodes at these places send their votes.
+    /// Delivers the votes of the nodes at `indexes` to the validator.
     fn hear(&mut self, places: std::ops::Range<usize>, round: u32, step: Step, block: &Block) {
         for at in places {
             let signed = self.vote(at, round, step, block);
@@ -113,7 +114,8 @@ impl Tried {
     }
 }
 
-/// BFT-1, BFT-2: the engine keeps two blocks of a round. A third one that a liar sends after a restart is not lost for later rounds.
+/// BFT-1, BFT-2: the engine stores two blocks per round. A third one, sent by a Byzantine proposer after a restart, can
+/// still be decided in a later round.
 #[tokio::test]
 async fn the_third_block_of_a_round_is_decided_when_it_is_proposed_again() {
     let mut tried = Tried::new();
@@ -178,10 +180,10 @@ async fn a_validator_that_is_shown_a_proposal_of_its_clone_votes_no_more() {
     let block = tried.block(2);
     tried.hear(0..1, 0, Step::Propose, &block);
     assert!(!tried.validator.witness.has(&tried.vote(6, 0, Step::Prevote, &block).vote));
-    assert_eq!(tried.validator.claim(), None, "no read rests on it");
+    assert_eq!(tried.validator.claim(), None, "reads must not rely on a cloned validator");
 }
 
-/// BFT-20: else the liars of several configurations could add up.
+/// BFT-20: otherwise the Byzantine nodes of several configurations could add up to f + 1.
 #[tokio::test]
 async fn who_has_said_that_this_node_was_removed_counts_for_one_configuration() {
     let mut tried = Tried::new();
@@ -201,7 +203,7 @@ async fn who_has_said_that_this_node_was_removed_counts_for_one_configuration() 
     assert!(say(&mut tried, 4..5));
 }
 
-/// BFT-16: the log is purged up to the copy's end, which may be the end of the last block.
+/// BFT-16: the log is purged up to the end of the snapshot, which may be the end of the last block.
 #[tokio::test]
 async fn the_tip_is_saved_before_a_rebuild() {
     let mut tried = Tried::new();
@@ -233,5 +235,5 @@ async fn the_tip_is_saved_before_a_rebuild() {
             _ => {}
         }
     }
-    panic!("no rebuild was asked for");
+    panic!("no rebuild was requested");
 }

@@ -7,38 +7,40 @@ use crate::bft_types::messages::Message;
 use crate::rt;
 use mareedb_ipc::world::{Failpoint, failpoint};
 
-/// The limit of the monotonic time is reported so often.
+/// Interval at which the monotonic time limit is reported.
 const REPORT_MS: u64 = 500;
-/// A new block may be so much older than the start of its height. The next honest proposer makes up for that.
+/// Maximum time by which a new block may predate the start of its height. The next honest proposer makes up the
+/// difference.
 const STALE_MS: u64 = 1_000;
 
 impl Validator {
-    /// The wall-clock time of a block that this node would propose now.
+    /// Returns the wall-clock time of a block that this node would propose now.
     pub(super) fn block_time(&self) -> u64 {
         self.io.clock.time_ms().max(self.tip.time_ms)
     }
 
-    /// The monotonic time of a block that this node would propose now.
+    /// Returns the monotonic time of a block that this node would propose now.
     pub(super) fn monotonic_time(&self) -> Option<u64> {
         self.monotonic.next(&self.tip, &self.config, rt::now())
     }
 
-    /// BFT-8, BFT-22: whether a block has to wait, because one of its times has not come yet.
+    /// BFT-8, BFT-22: returns whether a block must be deferred because its wall-clock or monotonic time is in the
+    /// future.
     pub(super) fn is_early(&self, header: &Header) -> bool {
         let is_beyond_limit = header.monotonic_ms > Some(self.monotonic.report(rt::now()).limit_ms);
         self.judge().is_early(header, self.io.clock.time_ms())
             || is_beyond_limit && !failpoint(Failpoint::ElapsedUnchecked)
     }
 
-    /// BFT-23: whether a new block leaves out time that had passed when this node started the height. That bound
-    /// never rises, so an honest proposer meets it in a later round at the latest.
+    /// BFT-23: returns whether a new block omits time that had already passed when this node started the height. That
+    /// bound never rises, so an honest proposer meets it in a later round at the latest.
     pub(super) fn is_stale(&self, header: &Header) -> bool {
         // The time of a quorum falls back to that of the tip when most validators restart.
         let started_ms = self.height.as_ref().and_then(|height| height.started_ms).min(self.monotonic_time());
         header.monotonic_ms.is_some_and(|ms| Some(ms.saturating_add(STALE_MS)) < started_ms)
     }
 
-    /// Reports this node's limit when that is due.
+    /// Broadcasts this node's limit if a report is due.
     pub(super) fn report_limit(&mut self) {
         if self.now >= self.report_limit_at {
             self.report_limit_at = self.now + REPORT_MS;
@@ -46,7 +48,8 @@ impl Validator {
         }
     }
 
-    /// MEM-6: below level 4 a member may not know the message.
+    /// Sends this node's limit. MEM-6: nothing is sent below format level 4, where a member may not support the
+    /// message.
     pub(super) fn send_limit(&mut self, to: To) {
         if self.tip.monotonic_ms.is_some() {
             self.send(to, Message::Limit(self.monotonic.report(rt::now())));

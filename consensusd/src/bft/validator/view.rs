@@ -1,4 +1,4 @@
-//! What the validator shows: whether blocks can be decided, who votes, and what is known against whom.
+//! Reports the validator's status: quorum, participation, faults and evidence.
 
 use super::Validator;
 use crate::bft::core::{Wait, timeout_ms};
@@ -14,15 +14,15 @@ use mareedb_ipc::wire::lasting::log::KeyRange;
 use mareedb_ipc::wire::view::{GroupView, LocalReplica};
 use mareedb_ipc::wire::{NodeId, encode};
 
-/// A round stands still when it lasts so much longer than twice its time for the proposal.
+/// A round is stalled once it has lasted twice its propose timeout plus this time.
 const STALL_MS: u64 = 1_000;
-/// A validator that has missed so many heights in a row does not vote, whatever it says.
+/// Number of consecutive missed heights after which a validator is shown as not voting, regardless of its own status.
 const MISSED_IN_A_ROW: usize = 3;
-/// Unless its last vote is younger than this: then it is only slow.
+/// A validator that misses heights but has voted within this time is only slow, and still counts as voting.
 const SLOW_MS: u64 = 1_000;
 
 impl Validator {
-    /// Whether the present round has waited for votes for too long.
+    /// Returns whether the current round has waited too long for votes.
     fn is_stalled(&self) -> bool {
         self.height.as_ref().is_some_and(|height| {
             let (round, since) = height.round;
@@ -30,7 +30,7 @@ impl Validator {
         })
     }
 
-    /// Why this node does not vote, or not in time.
+    /// Returns the reason why this node does not vote, or does not vote in time.
     pub(super) fn shown_abstention(&self) -> Option<Abstention> {
         self.abstention()
             .or((self.missing_ring_bytes() > 0).then_some(Abstention::SmallRings))
@@ -38,7 +38,7 @@ impl Validator {
             .or(self.surroundings.is_clock_behind.then_some(Abstention::ClockBehind))
     }
 
-    /// Why a validator does not vote, as it says itself. `Err`: it says nothing, or is not listened to.
+    /// Returns a validator's self-reported abstention, or `Err` if it is muted or has no fresh status.
     fn abstention_of(&self, node: NodeId) -> Result<Option<Abstention>, ()> {
         if node == self.me {
             return Ok(self.shown_abstention());
@@ -47,23 +47,24 @@ impl Validator {
         peer.and_then(|peer| peer.status(self.now)).map(|status| status.abstains).ok_or(())
     }
 
-    /// BFT-17: whether blocks can be decided, as far as this node knows. If not, it refuses requests and says who is missing.
+    /// BFT-17: returns whether blocks can be decided, as far as this node knows. If not, the node rejects requests and
+    /// reports the missing validators.
     pub(super) fn has_quorum(&self) -> bool {
         let voting = self.config.validators().filter(|node| self.abstention_of(*node) == Ok(None));
         voting.count() >= self.config.quorum() && (!self.is_stalled() || self.is_far_behind())
     }
 
-    /// Whether this node serves clients.
+    /// Returns whether this node can serve clients.
     pub fn is_ready(&self) -> bool {
         self.has_quorum() && self.has_data() && !self.is_far_behind()
     }
 
-    /// Whether this node is a validator, and has applied its log.
+    /// Returns whether this node is a validator and has applied its log.
     pub fn has_data(&self) -> bool {
         self.config.is_validator(self.me) && self.storage.applied().is_some()
     }
 
-    /// Whether a validator has voted in a step of the present round.
+    /// Returns whether `node` has voted in `step` of the current round.
     fn has_voted(&self, node: NodeId, step: Step) -> bool {
         let round = self.height.as_ref().map(|height| height.round.0);
         let mut votes = round.into_iter().flat_map(|round| self.witness.of_round(self.tip.height + 1, round));
@@ -79,7 +80,7 @@ impl Validator {
         self.abstention_of(node) == Ok(None) && (node == self.me || !is_missing)
     }
 
-    /// For how long a member has lacked blocks, about; `None`: that is not known.
+    /// Returns the approximate replication lag of a member, or `None` if it is unknown.
     pub fn lag_ms(&self, node: NodeId) -> Option<u64> {
         let height = if node == self.me {
             self.tip.height
@@ -126,21 +127,21 @@ impl Validator {
         }
     }
 
-    /// A change in words.
+    /// Returns a human-readable description of a change.
     pub fn describe(&self, change: &Change) -> String {
         match change {
             Change::Add { facts, replaces: Some(old), .. } => {
-                format!("add {} at {} in the place of {}", facts.name, facts.addr, self.config.name(*old))
+                format!("add {} at {}, replacing {}", facts.name, facts.addr, self.config.name(*old))
             }
             Change::Add { facts, .. } => format!("add {} at {}", facts.name, facts.addr),
-            Change::Promote(node) => format!("let {} vote", self.config.name(*node)),
+            Change::Promote(node) => format!("promote {} to validator", self.config.name(*node)),
             Change::Remove(node) => format!("remove {}", self.config.name(*node)),
             Change::Guard { prefix, keys } if keys.is_empty() => {
-                format!("end the guard of '{}'", prefix.escape_ascii())
+                format!("remove the guard on '{}'", prefix.escape_ascii())
             }
             Change::Guard { prefix, keys } => {
                 let keys: Vec<String> = keys.iter().map(|key| STANDARD.encode(key)).collect();
-                format!("guard '{}' by {}", prefix.escape_ascii(), keys.join(" or "))
+                format!("guard '{}' with key {}", prefix.escape_ascii(), keys.join(" or "))
             }
             Change::Raise(level) => format!("finish the upgrade (format level {level})"),
             Change::Settings(settings) => {
@@ -148,12 +149,12 @@ impl Validator {
                 let changed = pairs
                     .filter(|(new, old)| new != old)
                     .map(|((name, new), (_, old))| format!("{name} from {old} to {new}"));
-                format!("change {}, as their files say", changed.collect::<Vec<_>>().join(", "))
+                format!("change {} to match their configuration files", changed.collect::<Vec<_>>().join(", "))
             }
         }
     }
 
-    /// The votes and the configuration, for gatewayd.
+    /// Returns the voting status and the configuration, for gatewayd.
     pub fn view(&self) -> BftView {
         let (round, proposers) = (self.height.as_ref().map(|height| height.round.0), self.tip.proposers(&self.config));
         let pending = self.pending().into_iter().map(|approved| PendingChange {
@@ -184,7 +185,8 @@ impl Validator {
         }
     }
 
-    /// The group as gatewayd routes by it. It has no leader: each node serves its own clients.
+    /// Returns the view of the group that gatewayd uses for routing. It has no leader, because each node serves its own
+    /// clients.
     pub fn group_view(&self) -> GroupView {
         let replica = |node| InitialCluster::replica(GROUP, node);
         let has_quorum = self.has_quorum();

@@ -1,4 +1,5 @@
-//! Changes in BFT mode. An operator's request makes this node approve one; it comes about when a quorum of validators does (BFT-20).
+//! Handles administrative requests in BFT mode. An operator's request makes this node approve a change, which takes
+//! effect once a quorum of validators has approved it (BFT-20).
 
 use crate::bft::{GROUP, Validator};
 use crate::bft_types::config::{Change, ClusterConfig, PublicKey, Settings};
@@ -13,35 +14,36 @@ use mareedb_ipc::wire::lasting::members::{Job, JobKind, MembersAction, MembersEr
 use mareedb_ipc::wire::{NodeId, encode};
 use std::collections::BTreeSet;
 
-/// Name of the record with the text of the licence.
+/// Name of the node record that stores the licence text.
 pub(super) const LICENCE: &str = "licence";
-/// Name of the record with users and rights.
+/// Name of the node record that stores users and permissions.
 pub(super) const POLICY: &str = "auth";
 
-/// The size of blocks is chosen anew so often. More often, the changing reports of a faulty member could fill a node's approvals.
+/// Interval at which the block size is recomputed. With a shorter one, a faulty member could exhaust a node's approvals
+/// by changing its reports.
 const FITTING_MS: u64 = 2_000;
 
 fn refused(why: impl Into<String>) -> MembersError {
     MembersError::new(
         RefusalKind::Precondition,
         why,
-        "maree-db-cli cluster bft shows the validators, and what waits for approvals.",
+        "Run maree-db-cli cluster bft to list the validators and the changes that await approval.",
     )
 }
 
-/// The member of this name. Of two, while one replaces the other, the validator.
+/// Looks up a member by name. If a validator and its replacement share the name, returns the validator.
 fn named(config: &ClusterConfig, name: &str) -> Result<NodeId, MembersError> {
     let member = config.members().find(|node| config.name(*node) == name);
     member.ok_or_else(|| {
         MembersError::new(
             RefusalKind::NotFound,
-            format!("no member is called '{name}'"),
-            "maree-db-cli cluster status names the members.",
+            format!("there is no member named '{name}'"),
+            "Run maree-db-cli cluster status to list the members.",
         )
     })
 }
 
-/// The job that shows a change of members or of the level.
+/// Returns the job that represents a change of the membership or the format level.
 fn job_of(config: &ClusterConfig, change: &Change) -> Option<Job> {
     let (kind, node, facts) = match change {
         Change::Add { facts, .. } => (JobKind::Add, 0, Some(facts)),
@@ -61,7 +63,8 @@ fn job_of(config: &ClusterConfig, change: &Change) -> Option<Job> {
     })
 }
 
-/// Takes back this node's approvals that concern a node, and approves to remove it if it has begun to join.
+/// Withdraws this node's approvals that concern the named node. If that node is already joining, approves its removal
+/// instead.
 fn cancel(validator: &mut Validator, name: &str) -> Result<(), MembersError> {
     let config = validator.config().clone();
     let joining = config.members().find(|node| !config.is_validator(*node) && config.name(*node) == name);
@@ -73,13 +76,13 @@ fn cancel(validator: &mut Validator, name: &str) -> Result<(), MembersError> {
     }
     Err(MembersError::new(
         RefusalKind::NotFound,
-        format!("this node approves no change of '{name}'"),
-        "Cancel it on each node that has approved it: maree-db-cli cluster bft.",
+        format!("this node has no pending approval for '{name}'"),
+        "Cancel the change on each node that approved it. Run maree-db-cli cluster bft to list them.",
     ))
 }
 
 impl Host {
-    /// Answers the requests that need not wait any more.
+    /// Responds to the waiting requests that can now be completed.
     pub(crate) fn serve_approvals(&mut self, now: u64) {
         for waiting in std::mem::take(&mut self.requests) {
             match self.approve(&waiting, now) {
@@ -90,9 +93,9 @@ impl Host {
         self.reach_for_newcomers();
     }
 
-    /// `None`: it waits for the node that is to be added, or for the disk.
+    /// Processes a request. Returns `None` while it waits for the new node or for the disk.
     fn approve(&mut self, waiting: &Waiting, now: u64) -> Option<Result<(), MembersError>> {
-        // Also before this node has joined, so that it is never open.
+        // Accept a policy even before this node has joined, so that it never has to serve without authentication.
         if let MembersAction::SetPolicy { replaces, policy, .. } = &waiting.request.action {
             return self.save_policy(replaces, policy);
         }
@@ -107,7 +110,7 @@ impl Host {
             },
             MembersAction::Partition(_) => {
                 return Some(Err(crate::members::requests::refused(
-                    "in BFT mode there is one partition, which each validator has",
+                    "BFT mode has a single partition, which every validator stores",
                     "See docs/partitions.md.",
                 )));
             }
@@ -116,10 +119,10 @@ impl Host {
                 self.bft.as_mut()?.licence.clone_from(text);
                 return Some(Ok(()));
             }
-            MembersAction::SetPolicy { .. } => unreachable!("it is answered above"),
+            MembersAction::SetPolicy { .. } => unreachable!("SetPolicy is handled above"),
             MembersAction::Cancel { name } => return Some(cancel(self.validator_mut()?, name)),
             MembersAction::Add { reads_only: true, .. } => {
-                Err(refused("in BFT mode each member is a validator: there are none for reads only"))
+                Err(refused("BFT mode does not support read-only members: every member is a validator"))
             }
             MembersAction::Add { addr, replaces, .. } => {
                 if config.members().any(|node| !config.is_validator(node) && config.nodes[&node].facts.addr == *addr) {
@@ -142,12 +145,12 @@ impl Host {
         };
         let validator = self.validator_mut()?;
         Some(change.and_then(|change| {
-            tracing::info!(change = validator.describe(&change), "an operator approves a change");
+            tracing::info!(change = validator.describe(&change), "an operator approved a change");
             validator.approve(change).map_err(refused)
         }))
     }
 
-    /// `None`: it is not on the disk yet.
+    /// Saves a new policy. Returns `None` until it is durable.
     fn save_policy(&mut self, replaces: &[u8; 32], policy: &[u8]) -> Option<Result<(), MembersError>> {
         let bft = self.bft.as_mut().filter(|bft| bft.next_policy.is_none())?;
         match is_next_policy(bft.policy.as_ref()?, replaces, policy) {
@@ -180,9 +183,9 @@ impl Host {
         let joining = config.members().filter(|node| !config.is_validator(*node));
         let joining = joining.filter_map(|node| {
             let (done_bytes, waits_for) = match (validator.is_close(node), validator.lag_ms(node)) {
-                (true, _) => (total_bytes, "a seal that shows its copy to be right"),
+                (true, _) => (total_bytes, "a seal to verify its replica"),
                 (false, Some(_)) => (0, "its snapshot"),
-                (false, None) => (0, "it to answer"),
+                (false, None) => (0, "the node to respond"),
             };
             Some(Job {
                 total_bytes,
@@ -194,7 +197,7 @@ impl Host {
         pending.chain(joining).collect()
     }
 
-    /// The size of blocks that fits the members' rings.
+    /// Returns the block size that fits the members' rings.
     fn fitting_block_bytes(&mut self) -> Option<u64> {
         let size = |bytes: u64| usize::try_from(bytes).unwrap_or(usize::MAX);
         let current = size(self.validator()?.config().settings.block_bytes);
@@ -206,7 +209,8 @@ impl Host {
         Some(fitting.0)
     }
 
-    /// Approves what needs no operator: the settings of this node's file, and the vote of a node that has joined and has the right state.
+    /// Approves the changes that need no operator: the settings in this node's configuration file, and the promotion of
+    /// a joining node whose state is verified.
     pub(super) fn approve_by_itself(&mut self) {
         let Some(fitting) = self.fitting_block_bytes() else {
             return;
@@ -217,7 +221,8 @@ impl Host {
         let (config, own) = (validator.config(), self.own_settings());
         let ready = self.close_joiners().filter(|node| self.tamperlock.has_own_seal(GROUP, *node) == Some(true));
         let current = config.settings.block_bytes;
-        // A faulty member may report other rings to each node. That must not hold up a change of the other settings.
+        // A faulty member may report a different ring size to each node. That must not block changes to the other
+        // settings.
         let sizes = BTreeSet::from([fitting, current.min(own.block_bytes)]);
         let settings = sizes.into_iter().map(|block_bytes| Settings { block_bytes, ..own.clone() });
         let settings = settings.filter(|settings| *settings != config.settings).map(Change::Settings);
@@ -227,7 +232,7 @@ impl Host {
         }
     }
 
-    /// The nodes that join, and lack next to no block.
+    /// Returns the joining nodes that have nearly caught up.
     pub(crate) fn close_joiners(&self) -> impl Iterator<Item = NodeId> {
         self.validator().into_iter().flat_map(|validator| {
             let config = validator.config();
@@ -243,16 +248,16 @@ fn addition(
 ) -> Result<Change, MembersError> {
     let node = &newcomer.hello.identity;
     if let Some(member) = config.members().find(|id| config.nodes[id].facts.incarnation == node.incarnation) {
-        let what = format!("the node at {} is a member already: {}", node.addr, config.name(member));
+        let what = format!("the node at {} is already a member: {}", node.addr, config.name(member));
         return Err(MembersError::new(RefusalKind::IsMember, what, "There is nothing to do."));
     }
     let key = newcomer.report.as_ref().and_then(|report| PublicKey::try_from(&report.public_key[..]).ok());
     let Some(public_key) = key.filter(|key| node.cluster.is_none() && incarnation_of(key) == node.incarnation) else {
-        let what = format!("the node at {} has been in a cluster, or is not in BFT mode", node.addr);
+        let what = format!("the node at {} has already been part of a cluster, or is not in BFT mode", node.addr);
         return Err(MembersError::new(
             RefusalKind::Precondition,
             what,
-            "Stop it, empty its data directory, start it with cluster.bft_mode = true, and add it then.",
+            "Stop that node, empty its data directory, start it with cluster.bft_mode = true, and add it again.",
         ));
     };
     if newcomer.report.as_ref().is_some_and(|report| report.known_level < config.level()) {

@@ -1,4 +1,5 @@
-//! Calls and requests for attested reads ([`crate::bft::attest`]). Each is a task, and their number is bounded.
+//! Handles client calls and peer requests for attested reads ([`crate::bft::attest`]). Each runs as a task, and the
+//! number of tasks is bounded.
 
 use super::super::Host;
 use crate::bft_types::attest::Question;
@@ -13,7 +14,7 @@ impl Host {
     pub(crate) fn attest(&mut self, call: Call, key: Bytes, nonce: String) {
         let (replies, permit) = (self.replies.clone(), self.tamperlock.call_permit());
         let Some(validator) = self.validator_mut().filter(|validator| validator.has_data()) else {
-            return replies.attested(call, Err(ChainError::NotReady("this node is no validator yet".into())));
+            return replies.attested(call, Err(ChainError::NotReady("this node is not a validator yet".into())));
         };
         let Some(permit) = permit else {
             return replies.attested(call, Err(ChainError::Overloaded));
@@ -25,7 +26,7 @@ impl Host {
         });
     }
 
-    /// Answers the member at `addr`.
+    /// Handles an attestation request from the member at `addr`.
     pub(crate) fn attest_requested(&mut self, addr: &str, route: Route, call: u64, question: Question) {
         let (rpc, addr, permit) = (self.rpc.clone(), addr.to_owned(), self.request_permit(addr));
         let answer = self.validator_mut().filter(|_| permit.is_some()).map(|validator| {
@@ -35,7 +36,7 @@ impl Host {
         rt::spawn(async move {
             let response = match answer {
                 Some(answer) => answer.await.map_or_else(Response::Refused, Response::Attest),
-                None => Response::Refused("it starts, or too many requests wait".into()),
+                None => Response::Refused("the node is starting or has too many pending requests".into()),
             };
             rpc.send(&addr, &Frame::Response { route: route.back(), call, response });
             drop(permit);

@@ -1,4 +1,5 @@
-//! Frames of other nodes in BFT mode. BFT-18: one counts as a member's only with the code of that member's link.
+//! Authenticates and filters peer frames in BFT mode. BFT-18: a frame is attributed to a member only if it has a valid
+//! MAC for that member's link.
 
 use super::super::Host;
 use crate::bft::GROUP;
@@ -9,16 +10,16 @@ use crate::rpc::frame::{Frame, Request};
 use mareedb_ipc::wire::lasting::hello::PeerHello;
 use mareedb_ipc::wire::{NodeId, decode_record};
 
-/// Whether one member may send this frame to another one.
+/// Returns whether a member may send this frame to another member.
 fn is_allowed(from: NodeId, frame: &Frame) -> bool {
     match frame {
-        // A member reads only snapshots that were offered to it, and gives no orders.
+        // A member may read only snapshots that were offered to it, and may not issue administrative commands.
         Frame::Request { request, .. } => matches!(
             request,
             Request::Attest(_) | Request::Chain(ChainRequest::Root { .. } | ChainRequest::ReadCopy { .. })
         ),
         Frame::Response { route, .. } => route.from == InitialCluster::replica(GROUP, from),
-        // That is the word of one node.
+        // Accepting this frame would mean trusting a single node.
         Frame::BftBootstrap(_) => false,
         _ => true,
     }
@@ -40,12 +41,12 @@ impl Host {
                         self.frame_received(from, member, frame, now)
                     }
                     Ok(_) if member.is_none() => self.called_by(&from.identity, now),
-                    _ => tracing::debug!(%node, "a frame is dropped"),
+                    _ => tracing::debug!(%node, "dropped a frame"),
                 }
             }
             (Frame::Founding(signed), _) => self.founding_heard(*signed),
             (frame @ (Frame::Bootstrap(_) | Frame::BftBootstrap(_)), _) => self.frame_received(from, None, frame, now),
-            // Of a node that waits to be added.
+            // A report from a node that is waiting to be added.
             (frame @ Frame::Report(_), None) if self.rpc.addresses().node_at(&from.identity.addr).is_none() => {
                 self.frame_received(from, None, frame, now)
             }

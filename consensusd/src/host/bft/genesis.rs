@@ -1,5 +1,5 @@
-//! How a node gets its first configuration: by the genesis, or from the members that have added it. Until then it has no authenticated links,
-//! so each of these messages is signed.
+//! Obtains a node's initial configuration, from the genesis or from the members that added it. Until then the node has
+//! no authenticated links, so each of these messages is signed.
 
 use super::Stage;
 use crate::bft::join::Welcome;
@@ -43,12 +43,12 @@ impl Host {
         }
     }
 
-    /// The cluster and the configuration with which more nodes have welcomed this one than can lie.
+    /// Returns the cluster id and configuration with which f + 1 nodes have welcomed this node.
     pub(super) fn welcomed(&self) -> Option<&Welcome> {
         self.bft.as_ref()?.welcomes.believed(self.config.cluster.peers.len())
     }
 
-    /// Takes a message of a member or, before this node has a cluster, of one of its `cluster.peers`.
+    /// Handles a genesis message from a member or, before this node has a cluster, from a node in `cluster.peers`.
     pub(super) fn founding_heard(&mut self, signed: SignedFounding) {
         let (Some(bootstrap), Some(bft), sender) = (self.cluster.bootstrap(), &mut self.bft, signed.sender()) else {
             return;
@@ -67,7 +67,7 @@ impl Host {
             }
             (Some(Founding::Welcome(cluster, config)), None, _) if matches!(bft.stage, Stage::Waiting) => {
                 let own = bootstrap.incarnation();
-                // One node may be at an address after another one, with a new key each time.
+                // Drop former peers, because one address could present a series of nodes, each with a new key.
                 bft.welcomes.retain(|sender| bootstrap.formed().is_some() || bootstrap.is_peer(sender));
                 bft.welcomes.take(own, sender, (cluster, config));
                 let invitation = self.welcomed().and_then(|(cluster, config)| {

@@ -1,4 +1,5 @@
-//! BFT mode in the main loop: makes the genesis, starts the validator ([`crate::bft`]), and connects it with the rest of the node.
+//! Integrates BFT mode into the main loop: builds the genesis, starts the validator ([`crate::bft`]), and connects it
+//! to the rest of the node.
 
 mod approvals;
 mod attest;
@@ -24,10 +25,10 @@ use serde::de::DeserializeOwned;
 use std::sync::Arc;
 use tokio::sync::Notify;
 
-/// How far the validator is.
+/// The lifecycle stage of the validator.
 #[derive(Default)]
 enum Stage {
-    /// It has no configuration.
+    /// This node has no configuration yet.
     #[default]
     Waiting,
     Restoring,
@@ -41,22 +42,23 @@ enum Stage {
 pub(super) struct Bft {
     wake: Arc<Notify>,
     stage: Stage,
-    /// The records as they were at the start, until they are used.
+    /// The node records read at startup, until they are consumed.
     saved: Option<Saved>,
     anchors: Option<Anchors>,
-    /// Of a node that has formed the cluster. It stays, for members that lack signatures.
+    /// The genesis state of an initial member. It is retained to serve members that are missing signatures.
     founder: Option<Founder>,
-    /// Of a node that was added.
+    /// The welcomes received by a joining node.
     welcomes: Welcomes,
-    /// The number of the configuration that the rows show.
+    /// The number of the configuration that the metadata records reflect.
     shown: Option<u64>,
-    /// The text of the licence. Each node keeps its own.
+    /// The licence text. Each node stores its own.
     licence: String,
-    /// Its users and rights, as they are on the disk: no other node's operator has a say in them. `None`: they are not read yet.
+    /// This node's durable users and permissions, or `None` until they are loaded. The operators of other nodes cannot
+    /// change them.
     policy: Option<bytes::Bytes>,
-    /// Those that are being saved.
+    /// The policy that is being saved.
     next_policy: Option<bytes::Bytes>,
-    /// The size of blocks that fits the members' rings, and until when it is not looked at again.
+    /// The block size that fits the members' rings, and the time at which to recompute it.
     fitting: (u64, u64),
 }
 
@@ -77,14 +79,14 @@ impl Bft {
     }
 }
 
-/// The record of this name. `Err`: its name, if it cannot be read.
+/// Decodes the node record called `name`. Returns the name as the error if the record is malformed.
 fn read_record<T: DeserializeOwned>(records: &[NodeRecord], name: &'static str) -> Result<Option<T>, &'static str> {
     let record = records.iter().find(|record| record.name == name);
     record.map(|record| decode(&record.value).map_err(|_| name)).transpose()
 }
 
 impl Host {
-    /// This node's validator, while it runs.
+    /// Returns this node's validator if it is running.
     pub fn validator(&self) -> Option<&Validator> {
         match &self.bft.as_ref()?.stage {
             Stage::Running(validator) => Some(validator),
@@ -92,7 +94,7 @@ impl Host {
         }
     }
 
-    /// The same, to be changed.
+    /// Returns a mutable reference to this node's validator if it is running.
     pub fn validator_mut(&mut self) -> Option<&mut Validator> {
         self.bft.as_mut()?.validator_mut()
     }
@@ -123,12 +125,12 @@ impl Host {
         }
     }
 
-    /// The settings that this node's file asks for.
+    /// Returns the settings from this node's configuration file.
     fn own_settings(&self) -> Settings {
         Settings::of(&self.config, self.rules(), self.rpc.command_limit().own())
     }
 
-    /// Takes the next step toward a validator that runs, or looks after that one.
+    /// Advances the validator's startup, or performs periodic maintenance once it is running.
     pub(super) fn watch_validator(&mut self) {
         match self.bft.as_ref().map(|bft| &bft.stage) {
             Some(Stage::Waiting) => self.start_validator(),
@@ -152,7 +154,7 @@ impl Host {
         else {
             return;
         };
-        // MEM-6: the cluster's level, and not this release's, so that the node can go back to the release before.
+        // MEM-6: save the cluster's format level instead of this release's, so that the node can still be downgraded.
         if bootstrap.saved_level() < FIRST_LEVEL {
             return self.save_in_bootstrap(|bootstrap| bootstrap.save_level(FIRST_LEVEL));
         }
@@ -227,7 +229,7 @@ impl Host {
         self.show_config();
     }
 
-    /// Makes the members of the validator's configuration those of the main loop.
+    /// Updates the main loop's membership from the validator's configuration.
     fn show_config(&mut self) {
         let Some(Bft { stage: Stage::Running(validator), shown, .. }) = &mut self.bft else {
             return;
@@ -263,7 +265,7 @@ impl Host {
         }
     }
 
-    /// The file `liar` in the data directory names how this node lies.
+    /// Reads the Byzantine behaviour to inject from the file `liar` in the data directory.
     #[cfg(feature = "faults")]
     fn read_lie(&mut self) {
         let file = std::path::Path::new(&self.config.server.data_dir).join("liar");
@@ -273,7 +275,7 @@ impl Host {
         }
     }
 
-    /// Adds to a view what the validator knows.
+    /// Adds the validator's status to `view`.
     pub(super) fn show_validator(&self, view: &mut ClusterView) {
         let Some(bft) = &self.bft else {
             return;
@@ -290,7 +292,7 @@ impl Host {
         for member in &mut view.members {
             member.voter = validator.config().is_validator(member.id);
             member.lag_ms = validator.lag_ms(member.id);
-            // Rounds wait longer by themselves.
+            // Slow links need no warning, because round timeouts adapt automatically.
             member.slow_round_trip_ms = None;
         }
         view.ready = validator.is_ready() && view.quarantine.is_none() && self.tamperlock.has_chain(GROUP);

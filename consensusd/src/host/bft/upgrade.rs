@@ -1,6 +1,6 @@
 //! Finishes an upgrade in BFT mode. Raising the format level is a change that a quorum approves (BFT-20).
 //!
-//! MEM-6: a node approves it only while all members run a release that knows the level.
+//! MEM-6: a node approves it only while all members run a release that supports the level.
 
 use super::super::Host;
 use crate::bft_types::config::Change;
@@ -9,13 +9,13 @@ use mareedb_ipc::wire::lasting::command::LEVEL;
 use mareedb_ipc::wire::lasting::members::MembersError;
 
 impl Host {
-    /// The highest level that all members know, as far as they have reported theirs.
+    /// Returns the highest format level supported by all members that have reported theirs.
     pub(super) fn common_level(&self) -> u32 {
         let known = |addr: &String| Some(self.peers.get(addr)?.report.as_ref()?.known_level);
         self.member_addrs().iter().filter_map(known).fold(LEVEL, u32::min)
     }
 
-    /// The members and their reports, while the cluster is below the level of this release.
+    /// Returns the members and their reports if the cluster is below the format level of this release.
     fn unfinished_upgrade(&mut self) -> Option<(Rows, AllSeen)> {
         let config = self.validator()?.config();
         let rows = (config.level() < LEVEL).then(|| config.rows())?;
@@ -23,10 +23,10 @@ impl Host {
         Some((rows, seen))
     }
 
-    /// The change that `cluster finalize` approves. `None`: the upgrade is finished already.
+    /// Returns the change that `cluster finalize` approves, or `None` if the upgrade is already finished.
     pub(super) fn finalizing_change(&mut self) -> Option<Result<Change, MembersError>> {
         let (rows, seen) = self.unfinished_upgrade()?;
-        let remedy = "Upgrade and start all nodes first. Replace one that is lost: maree-db-cli cluster add-node ADDRESS --replace NAME.";
+        let remedy = "Upgrade and start all nodes first. To replace a lost node, run maree-db-cli cluster add-node ADDRESS --replace NAME.";
         let checked = requests::finalize(&rows, &seen).map_err(|why| MembersError::new(why.kind, why.message, remedy));
         Some(checked.map(|_| Change::Raise(LEVEL)))
     }
@@ -40,7 +40,7 @@ impl Host {
         };
         if validator.withdraw(|change| matches!(change, Change::Raise(level) if *level > known)) {
             tracing::warn!(
-                "a member runs an older release again, so this node no longer approves finishing the upgrade"
+                "a member was downgraded, so this node withdrew its approval to finish the upgrade"
             );
         }
         let initial = plan::next_level(&rows, &seen).min(known);

@@ -1,4 +1,4 @@
-//! The hybrid logical clock, from which a leader stamps commands with revisions.
+//! The hybrid logical clock that a leader uses to stamp commands with revisions.
 
 use crate::rt;
 use mareedb_ipc::wire::Revision;
@@ -6,36 +6,39 @@ use mareedb_ipc::world::wall_ms;
 use parking_lot::Mutex;
 use std::time::{Duration, Instant};
 
-/// A jump ahead of the wall clock is followed once it has lasted for so long.
+/// How long a forward jump of the wall clock must persist before revisions follow it.
 const JUMP_LASTS: Duration = Duration::from_secs(10);
-/// After a longer gap between two looks it is unknown whether a jump has lasted.
+/// The longest gap between two clock readings over which a jump is still assumed to have persisted.
 const LOOK_GAP_MAX: Duration = Duration::from_secs(3);
 
 /// Source of proposed revisions.
 pub trait Clock: Send + Sync {
-    /// A new revision: larger than all that this clock gave before, and not before the current time.
+    /// Returns a new revision that is greater than all previous ones from this clock and not before the current time.
     fn revision(&self) -> Revision;
 
-    /// The time that revisions follow, in milliseconds since 1970: the wall clock without a jump ahead that is too young.
+    /// Returns the time that revisions follow, in Unix milliseconds. This is the wall clock, excluding any forward jump
+    /// that has not yet persisted long enough.
     fn time_ms(&self) -> u64;
 
-    /// The node's wall clock, in milliseconds since 1970. It may jump.
+    /// Returns the node's wall clock time in Unix milliseconds. The wall clock may jump.
     fn wall_ms(&self) -> u64;
 
-    /// To be called once a second. `ahead_ms`: by how much the wall clock is known to be ahead of a majority's. As long as it
-    /// is, revisions do not follow it, and leave out what they followed of it before that was known.
+    /// Updates the clock with the measured skew. Must be called once per second.
     ///
-    /// Returns by how many milliseconds it is ahead of the time that revisions follow.
+    /// `ahead_ms` is how far the wall clock is known to be ahead of a majority of the nodes. While it is set, revisions
+    /// stop following the wall clock, and any skew that was followed before it was detected is subtracted.
+    ///
+    /// Returns how many milliseconds the wall clock is ahead of the time that revisions follow.
     fn watch(&self, ahead_ms: Option<u64>) -> u64;
 }
 
-/// A hybrid logical clock over the system's clock.
+/// A hybrid logical clock based on the system clock.
 #[derive(Debug)]
 pub struct HybridClock {
     state: Mutex<State>,
-    /// A jump ahead by more milliseconds is not followed at once.
+    /// The largest forward jump, in milliseconds, that is followed immediately.
     jump_ms: u64,
-    /// A file with milliseconds, which may be negative, to add to the system's clock.
+    /// A file containing a signed offset, in milliseconds, to add to the system clock.
     #[cfg(feature = "faults")]
     off_by: Option<std::path::PathBuf>,
 }
@@ -43,24 +46,25 @@ pub struct HybridClock {
 #[derive(Debug)]
 struct State {
     last: Revision,
-    /// The wall clock as it was last followed, and when.
+    /// The wall clock time that was last followed, and when it was read.
     followed: (u64, Instant),
-    /// Since when the wall clock is too far ahead to be followed.
+    /// When the wall clock was first seen too far ahead to be followed.
     ahead_since: Option<Instant>,
     looked_at: Instant,
-    /// Whether the wall clock is known to be ahead of a majority's.
+    /// Whether the wall clock is known to be ahead of a majority of the nodes.
     is_ahead: bool,
 }
 
 impl State {
-    /// What the wall clock shows if it has not jumped.
+    /// Returns the time that the wall clock would show if it had not jumped.
     fn expected(&self, now: Instant) -> u64 {
         let (before, at) = self.followed;
         let passed = now.saturating_duration_since(at).as_millis();
         before.saturating_add(u64::try_from(passed).unwrap_or(u64::MAX))
     }
 
-    /// The time that revisions follow, in milliseconds: the wall clock without a jump that is too young.
+    /// Returns the time that revisions follow, in milliseconds: the wall clock, excluding any forward jump that has not
+    /// yet persisted long enough.
     fn follow(&mut self, wall: u64, now: Instant, jump_ms: u64) -> u64 {
         let looked_at = std::mem::replace(&mut self.looked_at, now);
         let unseen = now.saturating_duration_since(looked_at) > LOOK_GAP_MAX;
@@ -81,8 +85,10 @@ impl State {
 }
 
 impl HybridClock {
-    /// A clock that follows a jump ahead by more than `jump_ms` only once it has lasted. `held_ms`: by how much the wall clock was ahead of
-    /// the time that revisions followed in the previous run of this process.
+    /// Creates a clock that follows a forward jump of more than `jump_ms` only once the jump has persisted.
+    ///
+    /// `held_ms` is how far the wall clock was ahead of the time that revisions followed in the previous run of this
+    /// process.
     pub fn new(jump_ms: u64, held_ms: u64) -> HybridClock {
         HybridClock {
             state: Mutex::new(State {
@@ -98,7 +104,7 @@ impl HybridClock {
         }
     }
 
-    /// A clock that the file `clock` in this directory sets off.
+    /// Creates a clock that is offset by the value in the file `clock` in `data_dir`.
     #[cfg(feature = "faults")]
     pub fn set_by(data_dir: &str, jump_ms: u64, held_ms: u64) -> HybridClock {
         let mut clock = HybridClock::new(jump_ms, held_ms);
@@ -128,7 +134,7 @@ impl Clock for HybridClock {
         state.is_ahead = ahead_ms.is_some();
         let before = state.expected(now);
         let expected = state.follow(wall, now, self.jump_ms);
-        // `ahead_ms` is out of date for a clock that has just been set back.
+        // `ahead_ms` is stale if the clock has just been set back.
         let set_back = wall.saturating_add(self.jump_ms) < before;
         if let Some(ahead_ms) = ahead_ms.filter(|_| !set_back) {
             state.followed = (expected.min(wall.saturating_sub(ahead_ms)), now);
@@ -163,7 +169,7 @@ mod tests {
         }
     }
 
-    /// Nor is a wall clock that is known to be wrong followed after a restart.
+    /// A wall clock that is known to be wrong is still ignored after a restart.
     #[test]
     fn a_restarted_clock_does_not_follow_a_held_jump() {
         let hour_ms = 3_600_000;
@@ -173,7 +179,7 @@ mod tests {
         assert!(behind_ms.abs_diff(hour_ms) < minute_ms, "{behind_ms}");
     }
 
-    /// A clock that shows a million milliseconds now.
+    /// Returns the state of a clock that shows 1,000,000 ms at `now`.
     fn state(now: Instant) -> State {
         State { last: Revision(0), followed: (1_000_000, now), ahead_since: None, looked_at: now, is_ahead: false }
     }
@@ -183,15 +189,15 @@ mod tests {
         let began = rt::now();
         let mut state = state(began);
         let mut at = |wall: u64, seconds: u64| state.follow(wall, began + Duration::from_secs(seconds), 500);
-        assert_eq!(at(1_001_400, 1), 1_001_400, "a drift");
-        assert_eq!(at(9_000_000, 2), 1_002_400, "a jump");
-        assert_eq!(at(9_001_000, 3), 1_003_400, "a jump that is too young");
-        assert_eq!(at(1_004_000, 4), 1_004_000, "and is over");
+        assert_eq!(at(1_001_400, 1), 1_001_400, "drift is followed");
+        assert_eq!(at(9_000_000, 2), 1_002_400, "a new jump is ignored");
+        assert_eq!(at(9_001_000, 3), 1_003_400, "the jump has not persisted long enough");
+        assert_eq!(at(1_004_000, 4), 1_004_000, "the jump was reverted");
         for second in 5..15 {
-            assert_eq!(at(9_000_000, second), 1_000_000 + second * 1000, "a jump");
+            assert_eq!(at(9_000_000, second), 1_000_000 + second * 1000, "a recent jump is ignored");
         }
-        assert_eq!(at(9_010_000, 15), 9_010_000, "that lasts");
-        assert_eq!(at(1_000_000, 16), 1_000_000, "a step back");
+        assert_eq!(at(9_010_000, 15), 9_010_000, "a persistent jump is followed");
+        assert_eq!(at(1_000_000, 16), 1_000_000, "a backward step is followed");
     }
 
     #[test]
@@ -201,16 +207,16 @@ mod tests {
         let at =
             |state: &mut State, wall: u64, seconds: u64| state.follow(wall, began + Duration::from_secs(seconds), 500);
         assert_eq!(at(&mut state, 9_000_000, 1), 1_001_000);
-        // The process stood still.
+        // The process was paused.
         assert_eq!(at(&mut state, 9_000_000, 60), 1_060_000);
         state.is_ahead = true;
         for second in 61..100 {
             assert_eq!(at(&mut state, 9_000_000, second), 1_000_000 + second * 1000);
         }
         state.is_ahead = false;
-        assert_eq!(at(&mut state, 9_000_000, 100), 1_100_000, "from now on");
-        assert_eq!(at(&mut state, 1_100_900, 101), 1_100_900, "set right");
+        assert_eq!(at(&mut state, 9_000_000, 100), 1_100_000, "the waiting period starts now");
+        assert_eq!(at(&mut state, 1_100_900, 101), 1_100_900, "the clock was corrected");
         state.is_ahead = true;
-        assert_eq!(at(&mut state, 1_102_000, 102), 1_101_900, "not even a drift");
+        assert_eq!(at(&mut state, 1_102_000, 102), 1_101_900, "even drift is ignored");
     }
 }

@@ -1,7 +1,7 @@
-//! Replies to gatewayd's calls: each goes to the run of gatewayd that made the call, or is dropped.
+//! Replies to calls from gatewayd. A reply is either delivered to the run of gatewayd that made the call, or dropped.
 //!
-//! A restarted gatewayd numbers its calls anew, and could take a late reply for one to a call of its own. So calls that came before its
-//! `Hello` are never answered after it.
+//! A restarted gatewayd reuses call numbers and could mistake a late reply for the reply to one of its own calls.
+//! Therefore, once its `Hello` arrives, no replies are sent to earlier calls.
 
 use bytes::Bytes;
 use mareedb_ipc::wire::bft::Attested;
@@ -13,14 +13,14 @@ use mareedb_ipc::{Outbox, Refusal};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// Sends replies and announcements to gatewayd over the client lane.
+/// Sends replies and announcements to gatewayd over the client channel.
 pub struct GatewayReplies {
     outbox: Arc<Outbox>,
-    /// Counts the runs of gatewayd, by their `Hello`.
+    /// The current run of gatewayd, incremented on each `Hello`.
     run: AtomicU64,
 }
 
-/// The number of a gatewayd's call, with the run that made it.
+/// Identifies a call by its number and the run of gatewayd that made it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Call {
     number: u64,
@@ -28,26 +28,26 @@ pub struct Call {
 }
 
 impl GatewayReplies {
-    /// Replies are queued in this outbox.
+    /// Creates a sender that queues replies in `outbox`.
     pub fn new(outbox: Arc<Outbox>) -> Arc<GatewayReplies> {
         Arc::new(GatewayReplies { outbox, run: AtomicU64::new(0) })
     }
 
-    /// Drops all that waits for the previous run of gatewayd.
+    /// Records that gatewayd has started, and drops all messages queued for its previous run.
     pub fn gateway_started(&self) {
         self.run.fetch_add(1, Ordering::Relaxed);
         self.outbox.clear();
     }
 
-    /// Marks a call as one of the present run of gatewayd.
+    /// Tags a call number with the current run of gatewayd.
     pub fn call(&self, number: u64) -> Call {
         Call { number, run: self.run.load(Ordering::Relaxed) }
     }
 
-    /// Sends a message that answers no call.
+    /// Sends a message that is not a reply to a call.
     pub fn send(&self, message: &FromConsensus) {
         if let Err(refusal) = self.outbox.push(message) {
-            tracing::error!(%refusal, "a message to gatewayd is dropped");
+            tracing::error!(%refusal, "dropped a message to gatewayd");
         }
     }
 
@@ -58,42 +58,42 @@ impl GatewayReplies {
         Ok(())
     }
 
-    /// Answers `Propose`.
+    /// Replies to `Propose`.
     pub fn proposed(&self, call: Call, result: Result<Bytes, ConsensusError>) {
         self.written(call, result, None);
     }
 
-    /// Answers `Propose`, with what the steps took.
+    /// Replies to `Propose`, including the duration of each step of the write.
     pub fn written(&self, call: Call, result: Result<Bytes, ConsensusError>, steps: Option<WriteSteps>) {
         let number = call.number;
         let reply = |result, steps| FromConsensus::Proposed { call: number, result, steps };
         if let Err(refusal) = self.answer(call, &reply(result, steps)) {
-            tracing::error!(%refusal, "the outcome of a command is dropped");
-            // The command is applied all the same.
+            tracing::error!(%refusal, "dropped the outcome of a command");
+            // The command was applied even though its outcome cannot be delivered.
             let _ = self.answer(call, &reply(Err(ConsensusError::Uncertain), None));
         }
     }
 
-    /// Answers `ReadIndex`.
+    /// Replies to `ReadIndex`.
     pub fn read_index(&self, call: Call, result: Result<u64, ConsensusError>) {
         let number = call.number;
         // Replies of a few bytes always fit.
         let _ = self.answer(call, &FromConsensus::ReadIndex { call: number, result });
     }
 
-    /// Answers `Members`.
+    /// Replies to `Members`.
     pub fn members(&self, call: Call, reply: MembersReply) {
         let number = call.number;
         let _ = self.answer(call, &FromConsensus::Members { call: number, reply });
     }
 
-    /// Answers `Chain`.
+    /// Replies to `Chain`.
     pub fn chain(&self, call: Call, result: Result<ChainReply, ChainError>) {
         let (number, result) = (call.number, result.map(Box::new));
         let _ = self.answer(call, &FromConsensus::Chain { call: number, result });
     }
 
-    /// Answers `Attest`.
+    /// Replies to `Attest`.
     pub fn attested(&self, call: Call, result: Result<Attested, ChainError>) {
         let reply = |result| FromConsensus::Attested { call: call.number, result };
         if let Err(refusal) = self.answer(call, &reply(result.map(Box::new))) {
@@ -101,7 +101,7 @@ impl GatewayReplies {
         }
     }
 
-    /// Answers `Admin`.
+    /// Replies to `Admin`.
     pub fn admin(&self, call: Call, result: Result<String, ConsensusError>) {
         let number = call.number;
         let _ = self.answer(call, &FromConsensus::Admin { call: number, result });

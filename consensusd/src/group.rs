@@ -1,4 +1,5 @@
-//! What the main loop needs of a group, whichever engine orders its log: Raft ([`crate::replica`]) or Tendermint ([`crate::bft`]).
+//! The interface between the main loop and a group. Both consensus engines implement it: Raft ([`crate::replica`]) and
+//! Tendermint ([`crate::bft`]).
 
 use crate::gateway_replies::Call;
 use bytes::Bytes;
@@ -6,44 +7,45 @@ use mareedb_ipc::wire::NodeId;
 use mareedb_ipc::wire::gateway::Until;
 use std::time::Instant;
 
-/// A log with more entries is purged: storaged's index takes some 150 bytes an entry.
+/// The number of entries above which a log is purged. storaged's index uses about 150 bytes per entry.
 pub const ENTRIES_MAX: u64 = 40_000;
-/// So many entries stay then, so that a member that was away for a moment needs no snapshot.
+/// The number of entries retained by a purge, so that a member that was briefly offline does not need a snapshot.
 pub const ENTRIES_KEPT: u64 = 20_000;
 
-/// A node that has a copy of a group.
+/// A node that holds a replica of a group.
 pub struct GroupMember {
-    /// Its id.
+    /// The node's id.
     pub node: NodeId,
-    /// Its name.
+    /// The node's name.
     pub name: String,
-    /// Whether it votes.
+    /// Whether the replica is a voter.
     pub is_voter: bool,
 }
 
-/// A command that gatewayd wants to be proposed.
+/// A command that gatewayd has submitted for proposal.
 pub struct Proposal {
-    /// Its call, which gets the outcome.
+    /// The call that receives the outcome.
     pub call: Call,
     /// The encoded command.
     pub command: Bytes,
-    /// Deadline: after it the command is refused.
+    /// The deadline after which the command is rejected.
     pub until: Until,
-    /// When it came to this process.
+    /// When this process received the command.
     pub arrived: Instant,
 }
 
-/// This node's part in a group.
+/// The local replica of a group, independent of the consensus engine.
 pub trait Group {
-    /// Proposes the commands of one wake-up. Each call is answered once, on the client lane.
+    /// Proposes the commands received in one wake-up. Each call gets exactly one reply on the client channel.
     fn propose(&mut self, proposals: Vec<Proposal>);
 
-    /// Asks for a read index. The call gets it on the client lane.
+    /// Requests a read index. The reply is sent on the client channel.
     fn read_index(&mut self, call: Call);
 
-    /// The nodes that have a copy.
+    /// Returns the nodes that hold a replica.
     fn members(&self) -> Vec<GroupMember>;
 
-    /// Has storaged apply what is known to be committed: it may have restarted, or have left entries out in a quarantine.
+    /// Requests that storaged apply the entries known to be committed. This is needed after storaged has restarted or
+    /// has skipped entries during a quarantine.
     fn apply_again(&self);
 }

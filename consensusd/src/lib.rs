@@ -1,6 +1,7 @@
-//! The consensus daemon: replication groups, bootstrap of the cluster, the view of it.
+//! The consensus daemon, which runs the replication groups, bootstraps the cluster and maintains the cluster view.
 //!
-//! Deliberately absent: sockets and files. All input and output passes the rings, so that a simulation can replace their other ends.
+//! This crate deliberately uses no sockets or files. All I/O goes through the rings, so that a simulation can replace
+//! their other ends.
 
 pub mod bft;
 pub mod bft_types;
@@ -32,15 +33,15 @@ use tokio::io::unix::AsyncFd;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::Notify;
 
-/// The main loop turns at least so often, and gives a sign of life on the status board each time.
+/// The maximum interval between iterations of the main loop. Each iteration writes a heartbeat to the status page.
 const TICK: Duration = Duration::from_millis(20);
-/// How long a graceful stop waits for others to take over leadership.
+/// How long a graceful shutdown waits for leadership transfers to complete.
 const HAND_OVER: Duration = Duration::from_millis(600);
 
-/// Runs consensusd until it gets SIGTERM.
+/// Runs consensusd until it receives SIGTERM.
 ///
 /// # Errors
-/// What ended it before.
+/// Returns the fatal error that stopped the daemon early.
 pub async fn run(mut inheritance: Inheritance, config: Config) -> Result<(), DaemonError> {
     let name = config.node_name();
     let wake = Arc::new(Notify::new());
@@ -55,7 +56,8 @@ pub async fn run(mut inheritance: Inheritance, config: Config) -> Result<(), Dae
         inheritance.sender(Role::Storage, Lane::Log(0)),
         wake.clone(),
     );
-    // SAFETY: the bell owns its descriptor and neither replaces nor closes it while `AsyncFd` owns the bell.
+    // SAFETY: the doorbell owns its file descriptor and neither replaces nor closes it while `AsyncFd` owns the
+    // doorbell.
     let bell = unsafe { AsyncFd::register_with_interest(bell, Interest::READABLE) }
         .map_err(DaemonError::with(ExitCode::Failed))?;
     let mut terminate = signal(SignalKind::terminate()).map_err(DaemonError::with(ExitCode::Failed))?;
@@ -71,12 +73,12 @@ pub async fn run(mut inheritance: Inheritance, config: Config) -> Result<(), Dae
             return Ok(());
         }
         if handing_over && !host.leads() {
-            // The supervisor waits for this, for a bounded time.
+            // The supervisor waits, with a timeout, for this gauge to be cleared.
             board.set(Gauge::Ready, 0);
             handing_over = false;
         }
         if !quiet {
-            // Lets woken tasks run before more messages are taken.
+            // Let woken tasks run before receiving more messages.
             tokio::task::yield_now().await;
             continue;
         }
@@ -87,9 +89,9 @@ pub async fn run(mut inheritance: Inheritance, config: Config) -> Result<(), Dae
                 ready.clear_ready();
             }
             () = wake.notified() => {}
-            // Counted from the last turn, whatever caused that one.
+            // The tick is measured from the last iteration, whatever triggered it.
             () = rt::sleep(TICK) => {}
-            // Comes before SIGTERM, while gatewayd still carries the messages of a leadership transfer.
+            // This signal precedes SIGTERM, while gatewayd can still forward the messages of a leadership transfer.
             _ = hand_over.recv() => {
                 handing_over = host.leave();
                 if !handing_over {

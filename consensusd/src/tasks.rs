@@ -1,10 +1,10 @@
-//! Tasks of a loop that never waits itself. Each reports back by an event.
+//! Background tasks for an event loop that must not block. Each task delivers its result as an event.
 
 use crate::rt;
 use std::sync::Arc;
 use tokio::sync::{Notify, mpsc};
 
-/// The events of tasks that have ended.
+/// Spawns tasks and queues their completion events.
 pub(crate) struct Tasks<E> {
     wake: Arc<Notify>,
     sender: mpsc::UnboundedSender<E>,
@@ -12,13 +12,13 @@ pub(crate) struct Tasks<E> {
 }
 
 impl<E: Send + 'static> Tasks<E> {
-    /// `wake` is notified of each event.
+    /// Creates an empty queue that notifies `wake` of each event.
     pub(crate) fn new(wake: Arc<Notify>) -> Tasks<E> {
         let (sender, receiver) = mpsc::unbounded_channel();
         Tasks { wake, sender, receiver }
     }
 
-    /// Runs a task whose result comes back as an event.
+    /// Spawns a task whose result is delivered as an event.
     pub(crate) fn spawn(&self, task: impl Future<Output = E> + Send + 'static) {
         let (sender, wake) = (self.sender.clone(), self.wake.clone());
         rt::spawn(async move {

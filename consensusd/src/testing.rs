@@ -1,4 +1,4 @@
-//! Fixtures for tests: a running follower, and in place of its neighbours the other ends of its rings.
+//! Test fixtures: a running follower, with the other ends of its rings standing in for the neighbouring daemons.
 
 use crate::clock::HybridClock;
 use crate::gateway_replies::GatewayReplies;
@@ -27,14 +27,15 @@ use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-/// The node that leads.
+/// The leader's node.
 pub(crate) const LEADER: NodeId = NodeId(1);
-/// The node of the follower.
+/// The follower's node.
 pub(crate) const ME: NodeId = NodeId(2);
-/// The last entry of the follower's log, all of which is applied and purged.
+/// The last entry of the follower's log. The whole log is applied and purged.
 pub(crate) const END: LogPosition = LogPosition { term: 1, index: 5 };
 
-/// RPC between two replicas whose frames stay in the outbox. `node` has to outlive it.
+/// Returns an RPC client whose frames stay in the outbox, and a route between two replicas. `node` must outlive the
+/// client.
 pub(crate) fn rpc(node: &NodeInProcess) -> (Arc<PeerRpc>, Route) {
     let mut consensus = node.attach(Role::Consensus);
     let peer = consensus.sender(Role::Gateway, Lane::Peer);
@@ -44,7 +45,7 @@ pub(crate) fn rpc(node: &NodeInProcess) -> (Arc<PeerRpc>, Route) {
     (PeerRpc::new(peer.clone(), peer, limit), route)
 }
 
-/// The hello of a node at `addr` that belongs to no cluster.
+/// Returns the hello of a node at `addr` that does not belong to a cluster.
 pub(crate) fn hello(addr: &str, version: &str) -> PeerHello {
     PeerHello {
         protocol: PEER_PROTOCOL,
@@ -62,12 +63,12 @@ pub(crate) fn hello(addr: &str, version: &str) -> PeerHello {
     }
 }
 
-/// The vote of the leader of a term.
+/// Returns the vote held by the leader of `term`.
 pub(crate) fn leaders_vote(term: u64, leader: ReplicaId) -> Vote {
     Vote { term, voted_for: Some(leader), committed: true }
 }
 
-/// The state that the follower's storaged has recovered of a group.
+/// Returns the state that the follower's storaged has recovered for a group.
 pub(crate) fn state(group: GroupId) -> ReplicaState {
     let places: BTreeMap<ReplicaId, Place> = formed()
         .members
@@ -100,7 +101,7 @@ pub(crate) fn state(group: GroupId) -> ReplicaState {
     }
 }
 
-/// The answer of a storaged with this state, which does everything at once.
+/// Returns the response of a mock storaged that has the given state and completes every request immediately.
 pub(crate) fn answer(state: &ReplicaState, request: &StorageRequest) -> StorageAnswer {
     match request {
         StorageRequest::CurrentSnapshot { .. } => {
@@ -113,14 +114,14 @@ pub(crate) fn answer(state: &ReplicaState, request: &StorageRequest) -> StorageA
     }
 }
 
-/// State of the follower's simulated storaged.
+/// The state of the follower's mock storaged.
 #[derive(Default)]
 pub(crate) struct Storaged {
-    /// All requests that it got, in order.
+    /// All received requests, in order.
     pub(crate) requests: Vec<StorageRequest>,
     /// All entries that were appended.
     pub(crate) log: Vec<LogEntry>,
-    /// Answers to the requests for which this holds are held back as long as it is set.
+    /// While set, responses to the requests that match this predicate are withheld.
     pub(crate) holds: Option<fn(&StorageRequest) -> bool>,
 }
 
@@ -135,17 +136,17 @@ pub(crate) struct Follower {
 }
 
 impl Follower {
-    /// A follower that has just started: raft's core has not run yet.
+    /// Starts a follower. The Raft core has not run yet when this returns.
     pub(crate) async fn start() -> Follower {
         Follower::start_from(state(FIRST_DATA_GROUP)).await
     }
 
-    /// A follower that starts from this state.
+    /// Starts a follower from the given state.
     pub(crate) async fn start_from(state: ReplicaState) -> Follower {
         Follower::start_with(state, |_| {}).await
     }
 
-    /// [`Follower::start_from`] with a change to what it starts from.
+    /// Like [`Follower::start_from`], but lets `change` modify the start parameters.
     pub(crate) async fn start_with(state: ReplicaState, change: impl FnOnce(&mut Start)) -> Follower {
         let node = NodeInProcess::small("{}");
         let mut consensus = node.attach(Role::Consensus);
@@ -184,7 +185,7 @@ impl Follower {
             rpc,
         };
         change(&mut start);
-        let started = start_replica(start).await.expect("it starts");
+        let started = start_replica(start).await.expect("the replica should start");
         let clock = Arc::new(HybridClock::new(500, 0));
         Follower {
             replica: Replica::new(started, replies, clock, ME, Rules::default()),
@@ -196,18 +197,18 @@ impl Follower {
         }
     }
 
-    /// Waits until raft names a leader.
+    /// Waits until Raft reports a leader.
     pub(crate) async fn wait_for_leader(&self) {
         let raft = self.replica.raft();
         raft.wait_for(|status| status.leader.is_some()).await;
     }
 
-    /// Lets its tasks run, and takes the requests that they have sent to peers.
+    /// Lets the follower's tasks run, then drains the requests that they have sent to peers.
     pub(crate) async fn sent_requests(&mut self) -> Vec<Request> {
         for _ in 0..100 {
             tokio::task::yield_now().await;
         }
-        let sound = "a sound ring";
+        let sound = "the ring should be intact";
         self.outbox.flush(&mut self.to_peers).expect(sound);
         let mut requests = Vec::new();
         while let Some((message, end)) = self.at_gateway.try_recv::<PeerOut>().expect(sound) {
@@ -225,7 +226,7 @@ async fn serve(link: Arc<LogLink>, mut receiver: Receiver, state: ReplicaState, 
     let mut transfer = None;
     let mut answers: Vec<(u64, StorageRequest, StorageAnswer)> = Vec::new();
     loop {
-        let sound = "a sound ring";
+        let sound = "the ring should be intact";
         while let Some((message, end)) = receiver.try_recv::<ToStorage>().expect(sound) {
             receiver.release(end);
             match message {
@@ -255,7 +256,7 @@ async fn serve(link: Arc<LogLink>, mut receiver: Receiver, state: ReplicaState, 
     }
 }
 
-/// The answer to a request that installs a snapshot, one at a time. `None`: it is another request.
+/// Handles a snapshot installation request, allowing one transfer at a time. Returns `None` for other requests.
 fn install(transfer: &mut Option<RandomId>, request: &StorageRequest) -> Option<StorageAnswer> {
     match request {
         StorageRequest::BeginInstall { install, .. } => {
@@ -265,7 +266,7 @@ fn install(transfer: &mut Option<RandomId>, request: &StorageRequest) -> Option<
         StorageRequest::InstallChunk { install, .. } | StorageRequest::FinishInstall { install, .. }
             if *transfer != Some(*install) =>
         {
-            Some(StorageAnswer::Failed { message: format!("transfer {install} was not begun") })
+            Some(StorageAnswer::Failed { message: format!("transfer {install} was not started") })
         }
         StorageRequest::FinishInstall { meta, .. } => {
             *transfer = None;

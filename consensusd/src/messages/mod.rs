@@ -1,6 +1,7 @@
-//! Messages between the nodes' consensusd, inside the frames that gatewayd carries.
+//! Messages exchanged between the consensusd processes of different nodes, inside frames that gatewayd forwards.
 //!
-//! Format: postcard, docs/formats/peer-frames.md; variants are only added at the end. Hostile bytes give an error.
+//! The encoding is postcard (docs/formats/peer-frames.md). Add variants only at the end. Malformed input results in a
+//! decoding error.
 
 pub mod node_report;
 pub mod partition_report;

@@ -1,40 +1,40 @@
-//! What each node tells the others of itself, since release 0.2.
+//! The report that each node sends to its peers about itself. Added in release 0.2.
 
 use bytes::Bytes;
 use mareedb_ipc::wire::{NodeId, WireError, decode_first, encode};
 use serde::{Deserialize, Serialize};
 
-/// A node's report, sent with each ping. Later versions add fields at the end, which earlier ones ignore.
+/// A node's report, sent with each ping. Newer versions may append fields, which older versions ignore.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeReport {
-    /// The public key that it signs with.
+    /// The public key that verifies the node's signatures.
     pub public_key: Bytes,
-    /// The highest level of logs that its executable knows.
+    /// The highest format level that the node's executable supports.
     pub known_level: u32,
-    /// The level that its data directory names: no executable that knows less starts there.
+    /// The format level recorded in the data directory. An executable that does not support it cannot start there.
     pub saved_level: u32,
-    /// The level that was known when its data directory was made.
+    /// The format level that was supported when the data directory was created.
     pub first_level: u32,
-    /// The newest node that it has a row of; `None`: it has read no rows.
+    /// The newest node for which the sender has a metadata record, or `None` if it has not read any records.
     pub newest_node: Option<NodeId>,
-    /// Free bytes on its disk; 0: not known yet.
+    /// Free disk space in bytes, or 0 if not yet known.
     pub free_bytes: u64,
-    /// Whether an operator has drained it.
+    /// Whether an operator has drained the node.
     pub is_draining: bool,
-    /// Whether it runs in BFT mode.
+    /// Whether the node runs in BFT mode.
     pub is_bft: bool,
 }
 
 impl NodeReport {
-    /// The report as a frame has it.
+    /// Encodes the report for a frame.
     pub fn encode(&self) -> Bytes {
         encode(self).into()
     }
 
-    /// Decodes a report, and ignores what a later version adds.
+    /// Decodes a report, ignoring fields added by newer versions.
     ///
     /// # Errors
-    /// The bytes are none.
+    /// Returns an error if the bytes are not a valid report.
     pub fn decode(bytes: &[u8]) -> Result<NodeReport, WireError> {
         decode_first(bytes).map(|(report, _)| report)
     }

@@ -1,4 +1,4 @@
-//! What each node tells the others of the partitions that it leads, since level 4.
+//! The reports that each node sends to its peers about the partitions it leads. Added in format level 4.
 
 use bytes::Bytes;
 use mareedb_ipc::wire::lasting::partition::SplitRefusal;
@@ -6,90 +6,93 @@ use mareedb_ipc::wire::partition::PartitionSettings;
 use mareedb_ipc::wire::{GroupId, LogPosition, NodeId, ReplicaId, WireError, decode_first, encode};
 use serde::{Deserialize, Serialize};
 
-/// Sent three times a second. It replaces the sender's last one. Later versions add fields at the end, which earlier ones ignore.
+/// A node's reports on the partitions it leads, sent three times per second.
+///
+/// Each message replaces the sender's previous one. Newer versions may append fields, which older versions ignore.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Leads {
-    /// Id of the sender's run of consensusd.
+    /// The run id of the sender's consensusd.
     pub run: u64,
-    /// What the sender's file says.
+    /// The partition settings in the sender's configuration file.
     pub settings: PartitionSettings,
-    /// Age in milliseconds of the oldest entry that each voter of these partitions lacks.
+    /// For each voter of these partitions, the age in milliseconds of the oldest entry it is missing.
     pub lags: Vec<(NodeId, u64)>,
-    /// The partitions in which it has committed an entry of its term, and still has a quorum.
+    /// The partitions in which the sender has committed an entry in its term and still has a quorum.
     pub partitions: Vec<Report>,
-    /// Partitions whose leaders are asked for a heartbeat: the sender's replicas have just started, or know less than was reported.
+    /// Partitions for which the sender requests a heartbeat, because its replica has just started or is behind the
+    /// leader's report.
     pub behind: Vec<GroupId>,
 }
 
-/// A partition as its leader knows it.
+/// The state of a partition as seen by its leader.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Report {
-    /// Its group.
+    /// The partition's group.
     pub group: GroupId,
     /// The leader's term.
     pub term: u64,
-    /// The entry of its membership.
+    /// The position of the current membership entry.
     pub since: LogPosition,
-    /// Whether that entry is committed.
+    /// Whether the membership entry is committed.
     pub is_committed: bool,
-    /// The voters; two sets while they change.
+    /// The voters: one set, or two during joint consensus.
     pub voters: Vec<Vec<ReplicaId>>,
     /// Voters and learners.
     pub replicas: Vec<ReportedReplica>,
-    /// Bytes of its keys and values.
+    /// The size of the partition's keys and values, in bytes.
     pub bytes: u64,
-    /// The last child that it has decided on, and why it has refused that one, if it has.
+    /// The child of the most recently decided split, with the reason if the split was rejected.
     pub last_split: Option<(GroupId, Option<SplitRefusal>)>,
-    /// Whether it takes no writes until that child has a leader.
+    /// Whether writes are blocked until the child of the last split has a leader.
     pub is_splitting: bool,
-    /// Whether it still holds keys of another partition.
+    /// Whether the partition still holds keys that belong to another partition.
     pub is_sweeping: bool,
-    /// The key that halves it, if it is larger than `cluster.split_bytes`.
+    /// The key that splits the partition in half, if the partition is larger than `cluster.split_bytes`.
     pub middle: Option<Bytes>,
-    /// The index up to which its log is committed.
+    /// The commit index.
     pub committed: u64,
-    /// Whether it sleeps.
+    /// Whether the partition is asleep.
     pub is_asleep: bool,
 }
 
 /// A member of a partition's group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ReportedReplica {
-    /// Its id.
+    /// The replica's id.
     pub id: ReplicaId,
-    /// Its node.
+    /// The node that holds the replica.
     pub node: NodeId,
-    /// Whether it lacks next to nothing of the log, and is not in quarantine.
+    /// Whether the replica's log is at most slightly behind and the replica is not quarantined.
     pub is_close: bool,
 }
 
 impl Report {
-    /// The member with this id.
+    /// Returns the member with the given id.
     pub fn replica(&self, id: ReplicaId) -> Option<&ReportedReplica> {
         self.replicas.iter().find(|replica| replica.id == id)
     }
 
-    /// Whether a replica votes; while the voters change, among the old or the new ones.
+    /// Returns whether a replica is a voter. During joint consensus, either configuration counts.
     pub fn votes(&self, id: ReplicaId) -> bool {
         self.voters.iter().any(|voters| voters.contains(&id))
     }
 
-    /// Whether a replica is a member that lacks next to nothing.
+    /// Returns whether a replica is a member and is at most slightly behind.
     pub fn is_close(&self, id: ReplicaId) -> bool {
         self.replica(id).is_some_and(|replica| replica.is_close)
     }
 }
 
 impl Leads {
-    /// It as a frame has it.
+    /// Encodes the reports for a frame.
     pub fn encode(&self) -> Bytes {
         encode(self).into()
     }
 
-    /// Decodes it, and ignores what a later version adds.
+    /// Decodes the reports, ignoring fields added by newer versions.
     ///
     /// # Errors
-    /// The bytes are none.
+    /// Returns an error if the bytes are not a valid encoding.
     pub fn decode(bytes: &[u8]) -> Result<Leads, WireError> {
         decode_first(bytes).map(|(leads, _)| leads)
     }

@@ -1,6 +1,7 @@
-//! Votes, appends and memberships, as they are sent to peers and stored on disks.
+//! The wire and disk representation of Raft's votes, appends and membership configurations.
 //!
-//! They are the project's own types, so that no change of the raft library changes a byte of them: [`crate::raft`] converts.
+//! These types are independent of the Raft library, so that a library change cannot affect their encoding. The
+//! conversions are in [`crate::raft`].
 
 use bytes::Bytes;
 use mareedb_ipc::wire::{LogPosition, NodeId, ReplicaId, Vote};
@@ -10,9 +11,9 @@ use std::collections::{BTreeMap, BTreeSet};
 /// The node that holds a replica.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Place {
-    /// Id of the node.
+    /// The node's id.
     pub node: NodeId,
-    /// Name of the node.
+    /// The node's name.
     pub name: String,
     /// `ip:port` that peers dial.
     pub addr: String,
@@ -20,55 +21,55 @@ pub struct Place {
     pub rest_addr: String,
 }
 
-/// A made-up node, for tests.
+/// A placeholder node for tests.
 impl Default for Place {
     fn default() -> Self {
         Place { node: NodeId(0), name: String::new(), addr: String::new(), rest_addr: String::new() }
     }
 }
 
-/// The members of a group.
+/// The membership configuration of a group.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Membership {
-    /// The voters: one set, or two while members change, of each of which a majority is needed.
+    /// The voters: one set, or two during joint consensus. A quorum requires a majority of each set.
     pub voters: Vec<BTreeSet<ReplicaId>>,
-    /// All replicas. Those that are no voters are learners.
+    /// The locations of all replicas. Replicas that are not voters are learners.
     pub places: BTreeMap<ReplicaId, Place>,
 }
 
 impl Membership {
-    /// A group in which all of these vote.
+    /// Creates a configuration in which all the given replicas are voters.
     pub fn of_voters(places: BTreeMap<ReplicaId, Place>) -> Membership {
         Membership { voters: vec![places.keys().copied().collect()], places }
     }
 }
 
-/// An entry of a log, as a leader sends it.
+/// A log entry as sent by the leader.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Entry {
     /// Term and index.
     pub position: LogPosition,
-    /// The content.
+    /// The payload.
     pub body: Body,
 }
 
-/// The content of an entry.
+/// The payload of a log entry.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Body {
-    /// No content: a new leader's entry, by which it commits those of earlier terms.
+    /// The no-op entry that a new leader appends to commit entries from earlier terms.
     Blank,
     /// A stamped command.
     Command(#[serde(with = "mareedb_ipc::wire::large")] Bytes),
-    /// The group's members from this entry on.
+    /// The membership configuration that takes effect with this entry.
     Membership(Membership),
 }
 
-/// Asks a follower to append entries; without entries it is a heartbeat.
+/// An `AppendEntries` request. A request without entries is a heartbeat.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AppendRequest {
     /// The leader's vote.
     pub vote: Vote,
-    /// The entry before the first of `entries`; `None`: they begin the log.
+    /// The entry immediately preceding `entries`, or `None` if they start at the beginning of the log.
     pub previous: Option<LogPosition>,
     /// Consecutive entries of the leader's log.
     pub entries: Vec<Entry>,
@@ -76,71 +77,72 @@ pub struct AppendRequest {
     pub committed: Option<LogPosition>,
 }
 
-/// The response to an append outside of a stream.
+/// The response to an `AppendEntries` request that is not part of a stream.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum AppendResponse {
     /// The follower has all entries.
     Success,
-    /// The follower has the entries up to this one.
+    /// The follower has the entries up to the given position.
     PartialSuccess(Option<LogPosition>),
-    /// The follower's log lacks `previous`.
+    /// The follower's log does not contain the `previous` entry.
     Conflict,
     /// The follower has voted in a later term.
     HigherVote(Vote),
 }
 
-/// The response to an append of a stream: the last entry up to which the follower's log matches the leader's.
+/// The result of a streamed append: the last position at which the follower's log matches the leader's.
 pub type Appended = Result<Option<LogPosition>, AppendError>;
 
-/// Why a stream of appends ends.
+/// An error that terminates an append stream.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum AppendError {
-    /// The follower's log lacks this entry, which comes before those that were sent.
+    /// The follower's log does not contain the given entry, which precedes the entries that were sent.
     Conflict(LogPosition),
     /// The follower has voted in a later term.
     HigherVote(Vote),
 }
 
-/// Asks for a vote.
+/// A `RequestVote` request.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct VoteRequest {
-    /// The vote that the candidate wants.
+    /// The vote that the candidate requests.
     pub vote: Vote,
     /// The last entry of the candidate's log.
     pub last: Option<LogPosition>,
-    /// Whether the voter is to ignore the leader's lease: the leader has asked for this election itself, or its node is gone.
+    /// Whether the voter should ignore the leader's lease, because the leader requested this election or its node is
+    /// down.
     pub past_lease: bool,
 }
 
 impl VoteRequest {
-    /// Asks for votes for `candidate` in `term`. `last`: the last entry of its log.
+    /// Creates a vote request for `candidate` in `term`. `last` is the last entry of the candidate's log.
     pub fn campaign(term: u64, candidate: ReplicaId, last: Option<LogPosition>) -> VoteRequest {
         VoteRequest { vote: Vote { term, voted_for: Some(candidate), committed: false }, last, past_lease: false }
     }
 }
 
-/// The response of a voter.
+/// The response to a `RequestVote` request.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct VoteResponse {
-    /// The voter's present vote.
+    /// The voter's current vote.
     pub vote: Vote,
-    /// Whether the candidate gets the vote.
+    /// Whether the vote was granted.
     pub granted: bool,
     /// The last entry of the voter's log.
     pub last: Option<LogPosition>,
 }
 
-/// Why a replica does not take leadership.
+/// The reason a replica rejected a leadership transfer.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum TransferError {
-    /// The replica has voted for somebody else meanwhile.
+    /// The replica has since voted for another candidate.
     VoteChanged {
         /// The leader's vote.
         expected: Vote,
         /// The replica's vote.
         actual: Vote,
     },
-    /// The replica's log lacks entries of the leader's.
+    /// The replica's log is missing some of the leader's entries.
     LogNotFlushed {
         /// The leader's last entry.
         expected: Option<LogPosition>,

@@ -1,4 +1,5 @@
-//! What replicas tell and ask each other of their chains. Sent only in a group that has one, where all nodes know level 2.
+//! Reports and requests that replicas exchange about their chains. They are sent only in groups that have a chain,
+//! which implies that all nodes support format level 2.
 
 use bytes::Bytes;
 use mareedb_ipc::wire::lasting::log::{SnapshotChunk, SnapshotMeta};
@@ -7,47 +8,48 @@ use mareedb_ipc::wire::tamperlock::{Cosigned, Healing, Mismatch};
 use mareedb_ipc::wire::{GroupId, NodeId, RandomId, WireError, decode_first, encode};
 use serde::{Deserialize, Serialize};
 
-/// A replica's report, sent to all others once a second. Later versions add fields at the end, which earlier ones ignore.
+/// A replica's chain report, sent to all other replicas once per second. Newer versions may append fields, which older
+/// versions ignore.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ChainReport {
     /// The replica's group.
     pub group: GroupId,
-    /// The group's voters, for a replica whose tree cannot be opened, and so does not know them.
+    /// The group's voters. A receiver that cannot open its tree has no other way to learn them.
     pub voters: Vec<NodeId>,
-    /// The head of its chain; `None`: its tree cannot be opened.
+    /// The head of the replica's chain, or `None` if its tree cannot be opened.
     pub head: Option<SignedHead>,
-    /// The last seal that it has computed.
+    /// The last seal that the replica computed.
     pub seal: Option<SignedHead>,
-    /// Whether it computes a seal.
+    /// Whether the replica is currently computing a seal.
     pub is_sealing: bool,
-    /// How far it is to be trusted.
+    /// The replica's integrity status.
     pub standing: Standing,
-    /// Set while it is in quarantine.
+    /// The state of the repair. Set while the replica is quarantined.
     pub healing: Option<Healing>,
-    /// What it has found among the replicas that serve.
+    /// A mismatch that the sender has detected among the serving replicas.
     pub mismatch: Option<Mismatch>,
 }
 
 impl ChainReport {
-    /// The report as a frame has it.
+    /// Encodes the report for a frame.
     pub fn encode(&self) -> Bytes {
         encode(self).into()
     }
 
-    /// Decodes a report, and ignores what a later version adds.
+    /// Decodes a report, ignoring fields added by newer versions.
     ///
     /// # Errors
-    /// The bytes are none.
+    /// Returns an error if the bytes are not a valid report.
     pub fn decode(bytes: &[u8]) -> Result<ChainReport, WireError> {
         decode_first(bytes).map(|(report, _)| report)
     }
 
-    /// Whether the replica serves.
+    /// Returns whether the replica is serving, that is, not quarantined.
     pub fn is_sound(&self) -> bool {
         self.standing.quarantine.is_none()
     }
 
-    /// Where a majority has outvoted the replica, if that is why it is in quarantine.
+    /// Returns where the replica diverges from the majority, if it was quarantined for being outvoted.
     pub fn outvoted_at(&self) -> Option<Difference> {
         self.standing.quarantine.as_ref()?.cause.difference()
     }
@@ -56,28 +58,29 @@ impl ChainReport {
 /// A request to another node about a group's chain.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ChainRequest {
-    /// Asks for its signed root of the first leaves. It waits a moment for leaves that it has not applied yet.
+    /// Requests the signed root of the first `size` leaves. The receiver waits briefly for leaves that it has not
+    /// applied yet.
     Root {
-        /// How many.
+        /// The number of leaves.
         size: u64,
     },
-    /// Opens a copy of its state, for a rebuild.
+    /// Opens a snapshot of the receiver's state for a rebuild.
     OpenCopy,
-    /// Reads the next part of a copy. May be repeated.
+    /// Reads the next chunk of a snapshot. Safe to retry.
     ReadCopy {
         /// Handle from `Opened`.
         copy: RandomId,
-        /// `next` of the part before; empty at first.
+        /// The `next` cursor of the previous chunk, or empty for the first chunk.
         cursor: Bytes,
     },
-    /// Closes a copy.
+    /// Closes a snapshot.
     CloseCopy {
         /// Handle from `Opened`.
         copy: RandomId,
     },
-    /// Passes an operator's order on.
+    /// Forwards an operator's order.
     Order(Order),
-    /// To the meta group's replica: asks to countersign a partition's head. Since level 4.
+    /// Requests that a meta group replica countersign a partition's head. Added in format level 4.
     Countersign {
         /// The partition.
         group: GroupId,
@@ -89,28 +92,28 @@ pub enum ChainRequest {
 /// The response to a [`ChainRequest`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ChainResponse {
-    /// To `Root`.
+    /// The response to `Root`.
     Root {
         /// The root.
         signed: SignedHead,
         /// [`Standing::is_unconfirmed`].
         is_unconfirmed: bool,
     },
-    /// To `Root`: the leaves that it needs are pruned.
+    /// The response to `Root` if the required leaves have been pruned.
     Pruned,
-    /// To `OpenCopy`.
+    /// The response to `OpenSnapshot`.
     Opened {
-        /// Handle for `ReadCopy`.
+        /// Handle for `ReadSnapshot`.
         copy: RandomId,
-        /// What the copy holds.
+        /// The snapshot's metadata.
         meta: SnapshotMeta,
-        /// The size of its chain.
+        /// The size of the snapshot's chain.
         size: u64,
     },
-    /// To `ReadCopy`.
+    /// The response to `ReadSnapshot`.
     Part(SnapshotChunk),
-    /// To `CloseCopy` and `Order`.
+    /// The response to `CloseSnapshot` and `Order`.
     Done,
-    /// To `Countersign`: its signature.
+    /// The response to `Countersign`, containing the signature.
     Countersigned(Bytes),
 }

@@ -1,7 +1,7 @@
-//! The sending end of a stream of appends; the receiving one is [`crate::replica::append_stream`].
+//! The sending side of an append stream. The receiving side is [`crate::replica::append_stream`].
 //!
-//! Requests go out as they come, as long as those without a response are within [`UNANSWERED_MAX`] and [`UNANSWERED_BYTES_MAX`]. Each is sent
-//! once: a stream lasts as long as its connection (ADR 22).
+//! Requests are pipelined up to [`IN_FLIGHT_MAX`] requests and [`IN_FLIGHT_BYTES_MAX`] bytes. Each request is sent only
+//! once, because a stream lives as long as its connection (ADR 22).
 
 use super::C;
 use super::catch_up::CatchingUp;
@@ -21,19 +21,20 @@ use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 use tokio::sync::mpsc::Receiver;
 
-/// A request that only says how far the leader has committed waits so long for one with entries to take its place. Nobody
-/// waits for a follower to apply, and such requests would double the frames of a leader with one client.
+/// How long a request that only carries the commit index waits to be superseded by a request with entries. Nothing
+/// waits for a follower to apply, and such requests would double the frames sent by a leader with a single client.
 const COMMIT_HOLD: Duration = Duration::from_millis(5);
 
-/// The next request waits while those without a response have more bytes. Far below what a peer's queue holds, and more than any link carries at
-/// once.
+/// The number of in-flight bytes at which sending pauses. This is far below the capacity of a peer's queue, and above
+/// the bandwidth-delay product of any link.
 const UNANSWERED_BYTES_MAX: usize = 4 << 20;
 
-/// A receiver of a release before 0.2, which does not know `Progress`, has so many times the patience to respond.
+/// The response timeout for receivers older than release 0.2, which do not support `Progress`, as a multiple of the
+/// contact timeout.
 const PATIENCE_WITHOUT_PROGRESS: u32 = 6;
 
-/// The stream ends when the receiver's consensusd has sent no frame for so many times the patience: the log need not wait for
-/// the entries that it lacks.
+/// How long the receiver's consensusd may send no frames before the stream is closed, as a multiple of the contact
+/// timeout. The log then no longer has to retain the entries that the receiver is missing.
 pub(super) const SILENT: u32 = 4;
 
 type Item = Result<StreamAppendResult<C>, RPCError<C>>;
@@ -43,13 +44,13 @@ pub(super) struct AppendStream<S> {
     call: StreamCall,
     responses: Receiver<Result<Response, RpcError>>,
     sent: u64,
-    /// Bytes of the requests without a response, and when each was sent.
+    /// The size in bytes and the send time of each in-flight request.
     unanswered: VecDeque<(usize, Instant)>,
-    /// A request that is held back, and until when. The next request replaces one without entries.
+    /// A delayed request and its deadline. If it has no entries, the next request supersedes it.
     held: Option<(AppendEntriesRequest<C>, Instant)>,
-    /// When the receiver last responded, or was given something to respond to.
+    /// When the receiver last responded or was sent a request while idle. The response timeout starts here.
     quiet_since: Instant,
-    /// The last entry that the receiver has acknowledged; at first the one before the stream's.
+    /// The receiver's match index. Initially the index of the entry that precedes the stream.
     matched: Option<u64>,
     contact: Contact,
     catching_up: CatchingUp,
@@ -86,7 +87,7 @@ impl<S: Stream<Item = AppendEntriesRequest<C>> + Unpin> AppendStream<S> {
         }
     }
 
-    /// The next result, in order; meanwhile requests are sent.
+    /// Returns the next result in request order, sending further requests while it waits.
     pub(super) async fn next(&mut self) -> Option<Item> {
         let item = self.run().await;
         self.ended = !matches!(item, Some(Ok(Ok(_))));
@@ -100,11 +101,12 @@ impl<S: Stream<Item = AppendEntriesRequest<C>> + Unpin> AppendStream<S> {
                 return None;
             }
             if self.matched.is_some_and(|at| self.catching_up.is_given_up(at)) {
-                // openraft purges no entry that a stream has still to send. Once this one ends it sends a snapshot.
-                return Some(Err(broken("the log does not wait for it any longer")));
+                // openraft does not purge entries that a stream has yet to send. Closing the stream makes it send a
+                // snapshot instead.
+                return Some(Err(broken("the log no longer retains entries for the follower")));
             }
             if self.call.is_silent(self.contact.patience() * SILENT) {
-                return Some(Err(broken("its consensusd is silent")));
+                return Some(Err(broken("the follower's consensusd is not responding")));
             }
             // LIVE-5
             let has_quorum = self.contact.has_quorum();
@@ -140,7 +142,7 @@ impl<S: Stream<Item = AppendEntriesRequest<C>> + Unpin> AppendStream<S> {
                 }
                 () = rt::sleep_until(patience_ends), if !self.unanswered.is_empty() => {
                     if !self.call.is_numbered() || failpoint(Failpoint::ImpatientAppends) {
-                        return Some(Err(broken("no response in time")));
+                        return Some(Err(broken("timed out waiting for a response")));
                     }
                     if let Err(error) = self.ask_progress() {
                         return Some(Err(from_rpc_error(error)));
@@ -159,12 +161,12 @@ impl<S: Stream<Item = AppendEntriesRequest<C>> + Unpin> AppendStream<S> {
         }
     }
 
-    /// Handles a response. `None`: it has no new result for openraft.
+    /// Handles a response. Returns `None` if it contains no new result for openraft.
     fn take(&mut self, response: Option<Result<Response, RpcError>>) -> Option<Item> {
         let now = rt::now();
         self.quiet_since = now;
         let (result, request) = match response {
-            None => return Some(Err(broken("the stream has ended"))),
+            None => return Some(Err(broken("the stream is closed"))),
             Some(Err(error)) => {
                 if !self.unanswered.is_empty() {
                     self.contact.stream_broke(self.call.receiver());
@@ -179,13 +181,13 @@ impl<S: Stream<Item = AppendEntriesRequest<C>> + Unpin> AppendStream<S> {
                 self.contact.stream_responded(self.call.receiver());
                 let first_unanswered = self.sent - self.unanswered.len() as u64;
                 if sequence < first_unanswered {
-                    // It was asked for again, and has come twice.
+                    // This is a duplicate response, caused by a `Progress` request.
                     return None;
                 }
                 if sequence >= self.sent {
-                    return Some(Err(broken("a response to a request that was not sent")));
+                    return Some(Err(broken("received a response to a request that was never sent")));
                 }
-                // Responses before it are lost, and it holds for their requests, too.
+                // Responses are cumulative, so this one also covers earlier requests whose responses were lost.
                 let answered = usize::try_from(sequence - first_unanswered).unwrap_or(usize::MAX);
                 (result, self.unanswered.drain(..=answered).next_back())
             }
@@ -204,13 +206,13 @@ impl<S: Stream<Item = AppendEntriesRequest<C>> + Unpin> AppendStream<S> {
         Some(to_appended(&result).map_err(invalid))
     }
 
-    /// Sends the next request, or holds it back. `None`: openraft has no more.
+    /// Sends or delays the next request. `None` means that openraft has no more requests.
     fn send_or_hold(&mut self, request: Option<AppendEntriesRequest<C>>) -> Result<(), RpcError> {
         let Some(request) = request else {
             self.input = None;
             return self.send_held();
         };
-        // The first one may be a probe for the end of the follower's log.
+        // The first request is not delayed, because it may be a probe for the end of the follower's log.
         if request.entries.is_empty() && self.sent > 0 {
             let until = match self.held.take() {
                 Some((_, until)) => until,
@@ -220,7 +222,7 @@ impl<S: Stream<Item = AppendEntriesRequest<C>> + Unpin> AppendStream<S> {
             return Ok(());
         }
         if !self.contact.has_quorum() {
-            // The quorum was lost while this waited for the request.
+            // The quorum was lost while the stream was waiting for the request.
             self.held = Some((request, rt::now()));
             return Ok(());
         }
@@ -251,8 +253,8 @@ impl<S: Stream<Item = AppendEntriesRequest<C>> + Unpin> AppendStream<S> {
         Ok(())
     }
 
-    /// LIVE-6: asks for the last response again, and sends no entry again. `Progress` takes the lane of the appends: when its response comes, none
-    /// of them is on its way any more.
+    /// LIVE-6: requests the last response again instead of resending entries. `Progress` uses the same channel as the
+    /// appends, so none of them is still in transit when its response arrives.
     fn ask_progress(&mut self) -> Result<(), RpcError> {
         self.quiet_since = rt::now();
         self.call.send(Request::Progress { stream: self.call.id(), sent: self.sent })
@@ -314,7 +316,7 @@ mod tests {
         assert!(stream.next().await.is_none());
     }
 
-    /// LIVE-6: a response also stands for lost ones before it, and one that comes twice counts once.
+    /// LIVE-6: a response also covers earlier lost responses, and duplicates are ignored.
     #[tokio::test]
     async fn responses_are_counted_by_their_numbers() {
         let node = NodeInProcess::small("{}");
@@ -337,9 +339,9 @@ mod tests {
             rpc.response_received(route.back(), id, response);
         };
         let sent = rt::timeout(Duration::from_millis(1), stream.next()).await;
-        assert!(sent.is_err(), "there is no response");
+        assert!(sent.is_err(), "no response has been sent yet");
         assert_eq!((stream.sent, stream.unanswered.len()), (3, 3));
-        // That to request 0 was lost.
+        // The response to request 0 was lost.
         respond(1);
         let item = stream.next().await;
         assert!(matches!(item, Some(Ok(Ok(Some(at)))) if at.index == 11));
@@ -352,6 +354,6 @@ mod tests {
         assert!(stream.unanswered.is_empty());
         respond(3);
         let end = stream.next().await;
-        assert!(matches!(end, Some(Err(_))), "it was never sent: {end:?}");
+        assert!(matches!(end, Some(Err(_))), "request 3 was never sent: {end:?}");
     }
 }

@@ -1,8 +1,8 @@
-//! Members that are catching up after a snapshot, and need the entries that came after it.
+//! Tracks members that are catching up after a snapshot and need the entries that follow it.
 //!
-//! Entries that are written while a snapshot is sent have to stay in the log until its receiver has them: otherwise it needs another snapshot,
-//! and another one, and never catches up while others write (LIVE-4). So the log keeps the entries that such members lack, within bounds: a
-//! member that never catches up must not fill the disk.
+//! Entries written during a snapshot transfer must stay in the log until the receiver has them. Otherwise the receiver
+//! needs one snapshot after another and never catches up under write load (LIVE-4). This retention is bounded, so that
+//! a member that never catches up cannot fill the disk.
 
 use crate::rt;
 use mareedb_ipc::wire::ReplicaId;
@@ -12,48 +12,50 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-/// For so long after a snapshot was delivered, and after each check at which its receiver has matched more, the log keeps the entries that it
-/// lacks.
+/// How long the log retains the entries that a snapshot's receiver is missing. The period starts on delivery and
+/// restarts whenever a check finds that the receiver's match index has advanced.
 const CATCH_UP: Duration = Duration::from_secs(30);
 
-/// The members that are catching up. Cloning it gives another handle.
+/// The members that are catching up. Clones share the same state.
 #[derive(Clone, Default)]
 pub struct CatchingUp(Arc<Shared>);
 
 #[derive(Default)]
 struct Shared {
     members: Mutex<Members>,
-    /// The log waits no longer for a member that lacks this entry; 0: it waits for all.
+    /// The log no longer retains entries for members whose match index is below this index. 0 excludes no member.
     given_up_below: AtomicU64,
 }
 
 #[derive(Default)]
 struct Members {
     next: u64,
-    /// By the number of the snapshot.
+    /// The receivers, by snapshot transfer number.
     receivers: BTreeMap<u64, Receiver>,
 }
 
 struct Receiver {
     replica: ReplicaId,
     snapshot: u64,
-    /// The last entry that it had acknowledged at any check.
+    /// The highest match index observed in any check.
     matched: Option<u64>,
-    /// Until when the log waits for the receiver; `None`: the snapshot is being sent.
+    /// When log retention for the receiver expires, or `None` while the snapshot is being sent.
     until: Option<Instant>,
-    /// Bytes of the snapshot that it has taken.
+    /// The number of snapshot bytes that the receiver has accepted.
     bytes: u64,
 }
 
-/// A snapshot that is being sent. If this is dropped before the snapshot is delivered, the log keeps nothing for it: the next one covers more.
-#[must_use = "dropping it means that the snapshot is not sent"]
+/// A guard for a snapshot transfer in progress. If it is dropped before delivery, the log retains nothing for the
+/// transfer, because the next snapshot will cover more entries.
+#[must_use = "dropping the guard marks the snapshot transfer as aborted"]
 pub(super) struct SendingSnapshot {
     catching_up: CatchingUp,
     number: u64,
 }
 
 impl CatchingUp {
-    /// To be called when a snapshot up to `last` is sent to a member. It replaces an earlier one.
+    /// Registers the transfer of a snapshot that ends at index `last`, replacing any earlier transfer to the same
+    /// member.
     pub(super) fn begin_snapshot(&self, replica: ReplicaId, last: u64) -> SendingSnapshot {
         let mut members = self.0.members.lock();
         members.receivers.retain(|_, receiver| receiver.replica != replica);
@@ -64,14 +66,17 @@ impl CatchingUp {
         SendingSnapshot { catching_up: self.clone(), number }
     }
 
-    /// The last entry that all of them have, up to which the log may be purged; `None`: no member is catching up. `matched`: the last entry that a
-    /// member has acknowledged. A member that lacks entries up to `purged` is left out: it needs another snapshot in any case.
+    /// Returns the last index that all catching-up members have, or `None` if no member is catching up. The log may be
+    /// purged up to this index.
+    ///
+    /// `matched` returns a member's match index. Members that are missing entries up to `purged` are ignored, because
+    /// they need another snapshot anyway.
     pub fn common_entry(&self, purged: Option<u64>, matched: impl Fn(ReplicaId) -> Option<u64>) -> Option<u64> {
         let mut members = self.0.members.lock();
         members.common_entry(rt::now(), purged, matched)
     }
 
-    /// Bytes of the last snapshot that a member has taken; 0: it needed none lately.
+    /// Returns how many bytes of its latest snapshot a member has accepted, or 0 if it has not needed one recently.
     pub fn sent_bytes(&self, replica: ReplicaId) -> u64 {
         let members = self.0.members.lock();
         let mut receivers = members.receivers.values();
@@ -79,14 +84,14 @@ impl CatchingUp {
         receiver.map_or(0, |receiver| receiver.bytes)
     }
 
-    /// Whether a snapshot is being sent to a member.
+    /// Returns whether a snapshot is being sent to a member.
     pub(super) fn gets_snapshot(&self, replica: ReplicaId) -> bool {
         let members = self.0.members.lock();
         let mut receivers = members.receivers.values();
         receivers.any(|receiver| receiver.replica == replica && receiver.until.is_none())
     }
 
-    /// Notes that a member has taken a part of its snapshot.
+    /// Records that a member has accepted a snapshot chunk.
     pub(super) fn part_taken(&self, replica: ReplicaId, bytes: u64) {
         let mut members = self.0.members.lock();
         for receiver in members.receivers.values_mut() {
@@ -96,12 +101,12 @@ impl CatchingUp {
         }
     }
 
-    /// The log waits no longer for members that lack the entry `index`; 0: it waits for all.
+    /// Stops retaining entries for members that are missing the entry at `index`. Pass 0 to exclude no member.
     pub fn give_up_below(&self, index: u64) {
         self.0.given_up_below.store(index, Ordering::Relaxed);
     }
 
-    /// Whether the log waits no longer for a member with entries up to `matched`.
+    /// Returns whether the log no longer retains entries for a member with the given match index.
     pub(super) fn is_given_up(&self, matched: u64) -> bool {
         matched < self.0.given_up_below.load(Ordering::Relaxed)
     }
@@ -156,8 +161,8 @@ mod tests {
         assert_eq!(catching_up.common_entry(None, NOBODY), None);
         let sending = catching_up.begin_snapshot(ReplicaId(2), 10);
         assert_eq!(catching_up.common_entry(Some(10), NOBODY), Some(10));
-        assert_eq!(catching_up.common_entry(Some(11), NOBODY), None, "it comes too late");
-        // Another attempt begins with a later snapshot.
+        assert_eq!(catching_up.common_entry(Some(11), NOBODY), None, "the entries after the snapshot are already purged");
+        // A retry starts with a newer snapshot.
         assert!(catching_up.gets_snapshot(ReplicaId(2)));
         drop(sending);
         assert_eq!(catching_up.common_entry(None, NOBODY), None);
@@ -192,8 +197,8 @@ mod tests {
             members.common_entry(now, None, |_| Some(matched))
         };
         assert_eq!(common_entry(20, 15), Some(15));
-        assert_eq!(common_entry(40, 15), Some(15), "it has made progress since the delivery");
-        assert_eq!(common_entry(50, 15), None, "it has made none since");
+        assert_eq!(common_entry(40, 15), Some(15), "the receiver has made progress since the delivery");
+        assert_eq!(common_entry(50, 15), None, "the receiver has made no further progress");
     }
 
     #[test]

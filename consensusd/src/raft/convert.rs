@@ -1,4 +1,5 @@
-//! Conversions from openraft's types (`from_...`) and to them (`to_...`). Our own types, [`crate::messages::raft`], are sent and stored.
+//! Conversions from openraft's types (`from_...`) and to them (`to_...`). Only the types in [`crate::messages::raft`]
+//! are sent and stored.
 
 use super::{C, Payload};
 use crate::messages::raft::{
@@ -33,10 +34,10 @@ pub(super) fn from_vote(vote: &VoteOf<C>) -> Vote {
     Vote { term: leader.term, voted_for: Some(ReplicaId(leader.voted_for)), committed: RaftVote::is_committed(vote) }
 }
 
-/// Fails for a vote that names no candidate: openraft has no such votes.
+/// Converts a vote. Fails if it has no candidate, which openraft cannot represent.
 pub(super) fn to_vote(vote: &Vote) -> io::Result<VoteOf<C>> {
     let Some(ReplicaId(candidate)) = vote.voted_for else {
-        return Err(io::Error::other("a vote for nobody"));
+        return Err(io::Error::other("the vote has no candidate"));
     };
     Ok(if vote.committed {
         VoteOf::<C>::new_committed(vote.term, candidate)
@@ -53,7 +54,7 @@ pub(super) fn from_membership(membership: &OpenMembership) -> Membership {
     }
 }
 
-/// Fails for a voter without a node, and for a configuration without voters.
+/// Converts a membership. Fails if a voter has no node or a configuration has no voters.
 pub(super) fn to_membership(membership: Membership) -> io::Result<OpenMembership> {
     let ids = |voters: BTreeSet<ReplicaId>| voters.into_iter().map(|replica| replica.0).collect();
     let voters = membership.voters.into_iter().map(ids).collect();
@@ -84,7 +85,7 @@ pub(super) fn to_entry(entry: LogEntry) -> io::Result<EntryOf<C>> {
         EntryBody::Blank => EntryPayload::Blank,
         EntryBody::Normal(bytes) => EntryPayload::Normal(Payload(bytes)),
         EntryBody::Membership(bytes) => EntryPayload::Membership(decode_membership(&bytes)?),
-        EntryBody::Block(_) => return Err(io::Error::other("a log of BFT mode")),
+        EntryBody::Block(_) => return Err(io::Error::other("the log was written in BFT mode")),
     };
     Ok(openraft::Entry { log_id: log_id(entry.position), payload })
 }
@@ -270,7 +271,8 @@ mod tests {
         }
     }
 
-    /// Release 0.1.0 sent and stored openraft's own types. As long as that version of openraft is used, ours can be compared with them.
+    /// Release 0.1.0 sent and stored openraft's own types. While that version of openraft is in use, the two encodings
+    /// can be compared directly.
     #[test]
     fn openraft_writes_the_same_bytes() {
         fn same(own: &impl serde::Serialize, openrafts: &impl serde::Serialize) {
@@ -321,7 +323,7 @@ mod tests {
         assert_eq!(from_vote(&to_vote(&vote).unwrap()), vote);
     }
 
-    /// A faulty peer or a damaged log may hold such values.
+    /// Such values can come from a faulty peer or a corrupt log.
     #[test]
     fn values_that_openraft_cannot_have_are_errors() {
         let nobody = Vote { voted_for: None, ..vote(true) };

@@ -1,4 +1,4 @@
-//! A group's raft instance: the operations of openraft that the rest of consensusd uses.
+//! A group's Raft instance, which wraps the openraft operations that the rest of consensusd uses.
 
 use super::convert::{
     from_append_response, from_appended, from_transfer_response, from_vote, from_vote_response, log_id, position,
@@ -32,14 +32,14 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::time::{Duration, Instant};
 
-/// A snapshot is built after so many entries.
+/// The number of entries after which a snapshot is built.
 const ENTRIES_PER_SNAPSHOT: u64 = 20_000;
-/// Entries in one request to a peer. Small ones reach this bound before that on bytes.
+/// The maximum number of entries in one request to a peer. Small entries reach this limit before the byte limit.
 const ENTRIES_PER_REQUEST_MAX: u64 = 512;
-/// Pauses before a silent peer is tried again. Short ones, since it may be back in a moment.
+/// The retry delays for an unresponsive peer. They are short because the peer may come back quickly.
 const BACKOFF: &str = "5ms 10ms 20ms 40ms 80ms 160ms 200ms";
 
-/// A handle of a group's raft instance. Cloning it gives another one.
+/// A handle to a group's Raft instance. Clones refer to the same instance.
 #[derive(Clone)]
 pub struct Raft {
     pub(super) inner: openraft::Raft<C, StateMachine>,
@@ -51,48 +51,48 @@ pub struct Raft {
     timeline: Timeline,
 }
 
-/// The leadership with which a replica starts again after a restart.
+/// The leadership that a replica resumes after a restart.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Restored {
-    /// The term in which the replica leads.
+    /// The term in which the replica is the leader.
     pub term: u64,
-    /// The last index of its log at the restart.
+    /// The last log index at the time of the restart.
     pub last: u64,
 }
 
-/// The encoded outcome of a proposed command, or why there is none.
+/// The encoded outcome of a proposed command, or an error.
 pub type ProposalResult = Result<Bytes, ConsensusError>;
 
-/// What came of a proposed command.
+/// The result and log index of a proposed command.
 pub struct Proposed {
-    /// Its outcome.
+    /// The command's outcome.
     pub result: ProposalResult,
-    /// Its place in the log, if it is applied.
+    /// The command's log index, if it was applied.
     pub index: Option<u64>,
 }
 
-/// An append of a peer that openraft can take.
+/// A peer's `AppendEntries` request, converted for openraft.
 pub struct Append(AppendEntriesRequest<C>);
 
 impl Append {
-    /// Converts a peer's append.
+    /// Converts a peer's request.
     ///
     /// # Errors
-    /// It names no leader, or an invalid membership.
+    /// Returns an error if the request names no leader or contains an invalid membership.
     pub fn new(request: AppendRequest) -> io::Result<Append> {
         to_append(request).map(Append)
     }
-    /// Whether it has no entries, and only says how far the leader has committed.
+    /// Returns whether the request has no entries and only carries the leader's commit index.
     pub fn is_empty(&self) -> bool {
         self.0.entries.is_empty()
     }
-    /// Bytes that its entries take in the log.
+    /// Returns the size of the request's entries in the log, in bytes.
     pub fn bytes(&self) -> usize {
         request_bytes(&self.0.entries)
     }
 }
 
-/// openraft's settings. `restores`: whether a leader may go on leading after a restart.
+/// Builds openraft's configuration. `restores` allows a leader to resume its leadership after a restart.
 fn settings(config: &Config, cluster: RandomId, restores: bool) -> Result<openraft::Config, String> {
     let times = &config.cluster;
     let raft = openraft::Config {
@@ -102,14 +102,16 @@ fn settings(config: &Config, cluster: RandomId, restores: bool) -> Result<openra
         election_timeout_max: times.election_timeout_max_ms,
         enable_pre_vote: Some(true),
         enable_leader_restore: Some(restores),
-        // MEM-9: a follower that was started on an older copy of its directory gets the missing entries again. Otherwise the leader would
-        // count them as replicated for ever. The simulation starts no such follower, so there a shorter log is a fault that it has to find.
+        // MEM-9: resend the missing entries to a follower that was started from an older copy of its data directory.
+        // Otherwise the leader would count them as replicated forever. The simulation never starts such a follower, so
+        // there a shortened log is a bug that must be detected.
         allow_log_reversion: Some(!is_simulated()),
-        // openraft goes on with heartbeats: `Connection` sends pre-votes in their place while no majority responds (LIVE-5).
+        // Let openraft keep sending heartbeats. `Connection` replaces them with pre-votes while no majority responds
+        // (LIVE-5).
         quorum_loss_probe_interval: None,
         backoff: BACKOFF.into(),
         snapshot_policy: SnapshotPolicy::LogsSinceLast(ENTRIES_PER_SNAPSHOT),
-        // The host purges the log: it knows which members still need entries.
+        // The host purges the log, because it knows which members still need entries.
         max_in_snapshot_log_to_keep: u64::MAX,
         max_payload_entries: ENTRIES_PER_REQUEST_MAX,
         // Each group allocates buffers of this size for statistics that are not collected.
@@ -119,8 +121,8 @@ fn settings(config: &Config, cluster: RandomId, restores: bool) -> Result<openra
     raft.validate().map_err(|error| error.to_string())
 }
 
-/// How openraft confirms this replica's leadership before it gives a read index. That a majority has responded lately is enough:
-/// [`crate::replica::read_index`] checks afterwards whether it still leads.
+/// Returns how openraft confirms leadership before it returns a read index. A recent response from a majority is
+/// sufficient, because [`crate::replica::read_index`] checks afterwards that this replica is still the leader.
 fn linearizer_option() -> LinearizerOption {
     if failpoint(Failpoint::LeaseReads) {
         return ReadPolicy::LeaseRead.into();
@@ -141,18 +143,19 @@ fn proposal_result(result: Result<WriteResult<C>, Fatal<C>>) -> ProposalResult {
         // The outcome of an entry that was applied before storaged restarted is lost.
         Ok(Ok(response)) if response.response.0.is_empty() => Err(ConsensusError::Uncertain),
         Ok(Ok(response)) => Ok(response.response.0),
-        // It is not in the log: openraft does not allow what it asks for.
+        // The command was not appended, because openraft does not allow the requested change.
         Ok(Err(refused @ (ClientWriteError::ChangeMembershipError(_) | ClientWriteError::PreconditionFailed(_)))) => {
             Err(ConsensusError::Refused(refused.to_string()))
         }
-        // ONCE-1: it is not in the log. openraft 0.10.0-alpha.37 returns this for a client's write only where it checks that this replica leads,
-        // may write and keeps leadership, before it appends anything of the batch (`write_entries` and the check of `expected_leader`, in
-        // raft_core.rs). At an upgrade, check every place that makes a `ForwardToLeader`.
+        // ONCE-1: the command was not appended. For a client write, openraft 0.10.0-alpha.37 returns this error only
+        // when it checks that this replica is the leader, may write, and is not transferring leadership. Those checks
+        // run before any entry of the batch is appended (`write_entries` and the `expected_leader` check in
+        // raft_core.rs). When upgrading openraft, review every place that constructs a `ForwardToLeader`.
         Ok(Err(ClientWriteError::ForwardToLeader(elsewhere))) => {
             let leader = elsewhere.leader_node.map(|place| place.node);
             Err(ConsensusError::NotLeader { leader })
         }
-        // It was appended, and another leader's log decides whether it is committed.
+        // The command was appended. Whether it commits depends on another leader's log.
         Ok(Err(ClientWriteError::LogEntryDiscarded(_))) | Err(_) => Err(ConsensusError::Uncertain),
     }
 }
@@ -162,11 +165,13 @@ fn text(error: &impl std::fmt::Display) -> String {
 }
 
 impl Raft {
-    /// Starts the replica `own`. `clean`: nothing of its log can be missing, so that a leader may go on leading (RAFT-3). `restored`: the
-    /// leadership with which it does.
+    /// Starts the replica `own`.
+    ///
+    /// `clean` means that no log entry can have been lost, so a leader may resume its leadership (RAFT-3). `restored`
+    /// is the leadership that it resumes.
     ///
     /// # Errors
-    /// openraft refuses the settings, or cannot read its log.
+    /// Returns an error if openraft rejects the configuration or cannot read the log.
     pub(crate) async fn start(
         own: ReplicaId,
         config: &Config,
@@ -191,27 +196,27 @@ impl Raft {
         })
     }
 
-    /// When entries of the log came how far.
+    /// Returns the timestamps of the log entries' replication steps.
     pub fn timeline(&self) -> &Timeline {
         &self.timeline
     }
 
-    /// The replicas that had an entry on their disks by `until`, the quickest first, and when.
+    /// Returns the replicas that had persisted the entry at `index` by `until`, with their times, fastest first.
     pub fn disks(&self, index: u64, until: Instant) -> Vec<(ReplicaId, Instant)> {
         self.timeline.disks(self.own, index, until)
     }
 
-    /// The whole state at this moment.
+    /// Returns the replica's full current status.
     pub fn status(&self) -> Status {
         Status::of(&self.inner.metrics().borrow_watched())
     }
 
-    /// The group's present members.
+    /// Returns the group's current members.
     pub fn members(&self) -> Members {
         Members(self.inner.metrics().borrow_watched().membership_config.clone())
     }
 
-    /// Leader and term, cheaper than [`Raft::status`].
+    /// Returns the leader and term. This is cheaper than [`Raft::status`].
     pub fn leadership(&self) -> Leadership {
         let metrics = self.inner.metrics();
         let metrics = metrics.borrow_watched();
@@ -222,7 +227,7 @@ impl Raft {
         }
     }
 
-    /// The node that leads; `None`: this replica knows no leader.
+    /// Returns the leader's node, or `None` if no leader is known.
     pub fn leader_node(&self) -> Option<NodeId> {
         let metrics = self.inner.metrics();
         let metrics = metrics.borrow_watched();
@@ -230,38 +235,39 @@ impl Raft {
         place.map(|place| place.node)
     }
 
-    /// The term in which this replica leads; `None`: it does not.
+    /// Returns the current term if this replica is the leader.
     pub fn leading_term(&self) -> Option<u64> {
         let found = self.leadership();
         (found.state == State::Leader).then_some(found.term)
     }
 
-    /// Whether this replica leads.
+    /// Returns whether this replica is the leader.
     pub fn is_leader(&self) -> bool {
         self.inner.is_leader()
     }
 
-    /// Shortest and longest time without a leader after which a follower campaigns.
+    /// Returns the minimum and maximum election timeout.
     pub fn election_timeout(&self) -> (Duration, Duration) {
         let config = self.inner.config();
         let (min, max) = (config.election_timeout_min, config.election_timeout_max);
         (Duration::from_millis(min), Duration::from_millis(max))
     }
 
-    /// Proposes one command, and waits until it is applied.
+    /// Proposes one command and waits until it is applied.
     ///
     /// # Errors
-    /// It was refused, or its outcome is unknown.
+    /// Returns an error if the command was rejected or its outcome is unknown.
     pub async fn propose(&self, command: Bytes) -> Result<(), String> {
         self.renew_lease().await;
         let written = self.inner.client_write(Payload(command)).await;
         written.map(drop).map_err(|error| text(&error))
     }
 
-    /// Proposes commands, all or none of which go into the log. Their results come in the same order.
+    /// Proposes a batch of commands, of which either all or none are appended. The results are returned in the same
+    /// order.
     ///
     /// # Errors
-    /// The group has ended, and it is unknown whether they are in the log.
+    /// Returns an error if the group has stopped. The commands may or may not be in the log.
     pub async fn propose_all(
         &self,
         commands: impl Iterator<Item = Bytes>,
@@ -273,11 +279,11 @@ impl Raft {
         Ok(results.map(proposed).boxed())
     }
 
-    /// The index that has to be applied before a linearizable read, with this leader's term. The caller has to check afterwards that this replica
-    /// still leads.
+    /// Returns the index that must be applied before a linearizable read, together with this leader's term. The caller
+    /// must check afterwards that this replica is still the leader.
     ///
     /// # Errors
-    /// This replica does not lead, or no majority has responded lately.
+    /// Returns an error if this replica is not the leader or no majority has responded recently.
     pub async fn read_index(&self) -> Result<LogPosition, ConsensusError> {
         self.renew_lease().await;
         match self.inner.get_read_linearizer(linearizer_option()).await {
@@ -288,15 +294,18 @@ impl Raft {
             }
             Err(RaftError::APIError(LinearizableReadError::QuorumNotEnough(_))) => Err(ConsensusError::NoQuorum),
             Err(error) => {
-                tracing::warn!(%error, "read index");
+                tracing::warn!(%error, "failed to get a read index");
                 Err(ConsensusError::NotReady)
             }
         }
     }
 
-    /// LIN-1: the read index of a restored leader is at least the last index of its log at the restart. openraft reuses the old blank entry, and
-    /// uses a commit index before it is saved, so that its own read index may lie before entries that were acknowledged before the restart. A
-    /// later term has a blank entry of its own, and a log that may be shorter. `at`: openraft's read index, with the term in which it was asked for.
+    /// LIN-1: raises the read index of a restored leader to at least its last log index at the restart. `at` is
+    /// openraft's read index, with the term in which it was requested.
+    ///
+    /// openraft reuses the old no-op entry and acts on a commit index before persisting it, so its read index may
+    /// precede entries that were acknowledged before the restart. Later terms are not adjusted: they have their own
+    /// no-op entry, and their log may be shorter.
     pub fn not_before_restart(&self, at: LogPosition) -> LogPosition {
         match self.restored {
             Some(restored) if restored.term == at.term && !failpoint(Failpoint::RestoredReads) => {
@@ -307,17 +316,18 @@ impl Raft {
         }
     }
 
-    /// Handles a peer's append outside of a stream.
+    /// Handles an `AppendEntries` request that is not part of a stream.
     ///
     /// # Errors
-    /// The group has ended, or the request is invalid.
+    /// Returns an error if the group has stopped or the request is invalid.
     pub async fn append(&self, request: AppendRequest) -> Result<AppendResponse, String> {
         let request = to_append(request).map_err(|error| text(&error))?;
         let taken = self.inner.append_entries(request).await;
         taken.map(from_append_response).map_err(|error| text(&error))
     }
 
-    /// Handles a peer's stream of appends. Results come in the order of the requests; the first error is the last result.
+    /// Handles a peer's append stream. Results are returned in request order, and the first error terminates the
+    /// stream.
     pub fn append_stream(
         &self,
         requests: impl Stream<Item = Append> + Send + 'static,
@@ -328,10 +338,10 @@ impl Raft {
         results.boxed()
     }
 
-    /// Handles a request for a vote.
+    /// Handles a `RequestVote` request.
     ///
     /// # Errors
-    /// The group has ended, or the request is invalid.
+    /// Returns an error if the group has stopped or the request is invalid.
     pub async fn vote(&self, request: &VoteRequest) -> Result<VoteResponse, String> {
         let request = to_vote_request(request).map_err(|error| text(&error))?;
         let voted = self.inner.vote(request).await;
@@ -339,10 +349,10 @@ impl Raft {
         Ok(from_vote_response(&voted))
     }
 
-    /// Handles a pre-vote: says whether this replica would grant the vote, and changes nothing.
+    /// Handles a pre-vote request. Reports whether this replica would grant the vote, without changing any state.
     ///
     /// # Errors
-    /// The group has ended, or the request is invalid.
+    /// Returns an error if the group has stopped or the request is invalid.
     pub async fn pre_vote(&self, request: &VoteRequest) -> Result<VoteResponse, String> {
         let request = to_vote_request(request).map_err(|error| text(&error))?;
         let voted = self.inner.pre_vote(request).await;
@@ -350,10 +360,11 @@ impl Raft {
         Ok(from_vote_response(&voted))
     }
 
-    /// Handles a leadership transfer: the leader with the vote `from` hands over to the replica `to`, whose log has to reach `last`.
+    /// Handles a leadership transfer from the leader with the vote `from` to the replica `to`, whose log must reach
+    /// `last`.
     ///
     /// # Errors
-    /// The group has ended, or the request is invalid.
+    /// Returns an error if the group has stopped or the request is invalid.
     pub async fn take_leadership(
         &self,
         from: &Vote,
@@ -366,10 +377,10 @@ impl Raft {
         taken.map(from_transfer_response).map_err(|fatal| text(&fatal))
     }
 
-    /// Installs a snapshot that storaged has received whole. Returns this replica's vote.
+    /// Installs a snapshot that storaged has fully received, and returns this replica's vote.
     ///
     /// # Errors
-    /// The group has ended, or the snapshot is invalid.
+    /// Returns an error if the group has stopped or the snapshot is invalid.
     pub async fn install_snapshot(
         &self,
         leader: &Vote,
@@ -386,11 +397,11 @@ impl Raft {
         Ok(from_vote(&installed.vote))
     }
 
-    /// Replaces the members `before` by `after`, in one entry, and waits until that is committed.
+    /// Replaces the configuration `before` with `after` in a single entry, and waits until the entry is committed.
     ///
     /// # Errors
-    /// This replica does not lead, the members have changed meanwhile, or openraft refuses the step: a majority of the old voters has to have a
-    /// node in common with each majority of the new ones.
+    /// Returns an error if this replica is not the leader, the membership has changed concurrently, or openraft rejects
+    /// the step. Every majority of the old voters must overlap with every majority of the new voters.
     pub async fn change_members(&self, before: &Members, after: Membership) -> Result<(), String> {
         let after = to_membership(after).map_err(|error| text(&error))?;
         self.renew_lease().await;
@@ -404,52 +415,54 @@ impl Raft {
         self.inner.runtime_config().elect(allowed);
     }
 
-    /// Campaigns now.
+    /// Starts an election immediately.
     ///
     /// # Errors
-    /// The group has ended.
+    /// Returns an error if the group has stopped.
     pub async fn campaign(&self) -> Result<(), String> {
         self.wake();
         let begun = self.inner.trigger().elect(false).await;
         begun.map_err(|fatal| text(&fatal))
     }
 
-    /// Begins to hand leadership over to another replica.
+    /// Starts a leadership transfer to another replica.
     ///
-    /// openraft 0.10.0-alpha.37 refuses on a replica that has appended nothing since its start, whatever its log holds: an entry has to go before.
+    /// Append an entry first: with openraft 0.10.0-alpha.37, a replica that has appended nothing since it started
+    /// rejects the transfer regardless of its log.
     ///
     /// # Errors
-    /// The group has ended.
+    /// Returns an error if the group has stopped.
     pub async fn transfer_to(&self, replica: ReplicaId) -> Result<(), String> {
         self.renew_lease().await;
         let begun = self.inner.trigger().transfer_leader(replica.0).await;
         begun.map_err(|fatal| text(&fatal))
     }
 
-    /// Purges the log up to an index.
+    /// Purges the log up to the given index.
     ///
     /// # Errors
-    /// The group has ended.
+    /// Returns an error if the group has stopped.
     pub async fn purge(&self, upto: u64) -> Result<(), String> {
         let begun = self.inner.trigger().purge_log(upto).await;
         begun.map_err(|fatal| text(&fatal))
     }
 
-    /// Begins to build a snapshot of what is applied.
+    /// Starts building a snapshot of the applied state.
     ///
     /// # Errors
-    /// The group has ended.
+    /// Returns an error if the group has stopped.
     pub async fn snapshot(&self) -> Result<(), String> {
         let begun = self.inner.trigger().snapshot().await;
         begun.map_err(|fatal| text(&fatal))
     }
 
-    /// Ends the back-off of replicas that did not respond.
+    /// Resets the retry backoff for replicas that did not respond.
     ///
     /// # Errors
-    /// The group has ended.
+    /// Returns an error if the group has stopped.
     pub async fn reset_backoff(&self, replicas: Vec<ReplicaId>) -> Result<(), String> {
-        // To openraft an empty list means all replicas: a stranger's connection would end the back-off of dead ones.
+        // openraft treats an empty list as all replicas, so a connection from a non-member would reset the backoff for
+        // dead replicas.
         if replicas.is_empty() {
             return Ok(());
         }
@@ -458,19 +471,19 @@ impl Raft {
         begun.map_err(|fatal| text(&fatal))
     }
 
-    /// Shuts openraft's core down, and waits for its end. The task of its state machine lives on.
+    /// Shuts down openraft's core and waits for it to exit. The state machine task keeps running.
     pub async fn shut_down(&self) {
         if let Err(error) = self.inner.shutdown().await {
-            tracing::warn!(%error, "the group's task");
+            tracing::warn!(%error, "the group's Raft task did not shut down cleanly");
         }
     }
 
-    /// Waits for a status.
+    /// Waits until the status satisfies `predicate`.
     #[cfg(test)]
     pub(crate) async fn wait_for(&self, is_so: impl Fn(&Status) -> bool + Send + Sync) {
         let wait = self.inner.wait(None);
-        let found = wait.metrics(|metrics| is_so(&Status::of(metrics)), "a status");
-        found.await.expect("it runs");
+        let found = wait.metrics(|metrics| is_so(&Status::of(metrics)), "the expected status");
+        found.await.expect("the group should be running");
     }
 }
 
@@ -480,7 +493,7 @@ mod tests {
     use crate::messages::raft::Place;
     use openraft::errors::ForwardToLeader;
 
-    /// ONCE-1: only a command that certainly is in no log is reported as refused.
+    /// ONCE-1: a command is reported as rejected only if it is certain not to be in any log.
     #[test]
     fn the_outcome_of_a_discarded_entry_is_uncertain() {
         let elsewhere = ForwardToLeader::<C>::empty();

@@ -1,5 +1,7 @@
-//! Which voters have responded lately, so that a leader without a majority renews no lease. openraft keeps such times, too, but it drops late
-//! responses, and takes a response for one to requests that were sent later.
+//! Tracks which voters have responded recently, so that a leader without a majority stops renewing its lease.
+//!
+//! openraft tracks similar times, but it drops late responses and can attribute a response to requests that were sent
+//! later.
 
 use super::C;
 use super::status::Members;
@@ -15,13 +17,14 @@ use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 use tokio::sync::Notify;
 
-/// A replica counts as unreachable when its streams of appends have kept breaking for so many times the patience: heartbeats get through to it,
-/// and entries do not.
+/// How long a replica's append streams must keep failing before it counts as unreachable, as a multiple of the contact
+/// timeout. Such a replica receives heartbeats but no entries.
 const STUCK_AFTER: u32 = 6;
-/// It does until the last break is so many times the patience ago, so that another leader can be elected meanwhile.
+/// How long after the last stream failure a stuck replica still counts as unreachable, as a multiple of the contact
+/// timeout. This leaves time to elect another leader.
 const STUCK_FOR: u32 = 4;
 
-/// A series of streams of appends to one replica that broke without a response.
+/// A series of append streams to one replica that failed without a response.
 #[derive(Clone, Copy)]
 struct Breaks {
     first: Instant,
@@ -29,38 +32,39 @@ struct Breaks {
 }
 
 impl Breaks {
-    /// Adds a break at `now`. After a long time without any it begins a new series.
+    /// Records a failure at `now`. A long period without failures starts a new series.
     fn another(before: Option<Breaks>, now: Instant, patience: Duration) -> Breaks {
         let goes_on =
             |breaks: &Breaks| now.saturating_duration_since(breaks.last) < patience * (STUCK_AFTER + STUCK_FOR);
         Breaks { first: before.filter(goes_on).map_or(now, |breaks| breaks.first), last: now }
     }
 
-    /// Whether entries do not get through. A single break shows nothing, however long ago it was: there may have been nothing to send since.
+    /// Returns whether entries persistently fail to reach the replica. A single failure is never sufficient, regardless
+    /// of its age, because there may have been nothing to send since.
     fn are_lasting(self, now: Instant, patience: Duration) -> bool {
         self.last.saturating_duration_since(self.first) >= patience * STUCK_AFTER
             && now.saturating_duration_since(self.last) < patience * STUCK_FOR
     }
 }
 
-/// A replica's contact with the others. Cloning it gives another handle.
+/// Tracks a replica's last contact with the other replicas. Clones share the same state.
 #[derive(Clone)]
 pub struct Contact(Arc<Shared>);
 
 struct Shared {
     me: ReplicaId,
     patience: Duration,
-    /// Since when responses are expected; `None`: heartbeats are paused.
+    /// When this replica started to expect responses, or `None` while heartbeats are paused.
     started: Mutex<Option<Instant>>,
     metrics: OnceLock<WatchReceiverOf<C, RaftMetrics<C>>>,
     responded: Mutex<BTreeMap<ReplicaId, Instant>>,
-    /// Replicas that have responded on no stream of appends since.
+    /// Each replica's stream failures since its last response on an append stream.
     breaks: Mutex<BTreeMap<ReplicaId, Breaks>>,
     changed: Notify,
 }
 
 impl Contact {
-    /// A response counts for as long as `patience`.
+    /// Creates a tracker in which a response counts as recent for `timeout`.
     pub fn new(me: ReplicaId, patience: Duration) -> Contact {
         Contact(Arc::new(Shared {
             me,
@@ -73,18 +77,19 @@ impl Contact {
         }))
     }
 
-    /// Sets openraft's state, from which the voters are read.
+    /// Sets the openraft metrics from which the voters are read.
     pub fn set_metrics(&self, metrics: WatchReceiverOf<C, RaftMetrics<C>>) {
-        // Set once: a replica has one raft instance.
+        // This is set only once, because a replica has a single Raft instance.
         let _ = self.0.metrics.set(metrics);
     }
 
-    /// How long a response counts: the shortest election timeout.
+    /// Returns the contact timeout: how long a response counts as recent. It equals the minimum election timeout.
     pub fn patience(&self) -> Duration {
         self.0.patience
     }
 
-    /// Expects no responses from now on, if a majority has responded lately. Returns whether none are expected.
+    /// Stops expecting responses, provided that a majority has responded recently. Returns whether tracking is now
+    /// paused.
     pub fn pause(&self) -> bool {
         let pauses = self.is_paused() || self.has_majority_without(|_| false);
         if pauses {
@@ -93,29 +98,29 @@ impl Contact {
         pauses
     }
 
-    /// Whether no responses are expected.
+    /// Returns whether tracking is paused, so that no responses are expected.
     pub fn is_paused(&self) -> bool {
         self.0.started.lock().is_none()
     }
 
-    /// Expects responses again.
+    /// Starts expecting responses again.
     pub fn resume(&self) {
         self.0.started.lock().get_or_insert_with(rt::now);
     }
 
-    /// Whether no responses are expected, or there has been no time for them yet.
+    /// Returns whether tracking is paused, or started too recently for responses to have arrived.
     pub fn is_new(&self) -> bool {
         let started = *self.0.started.lock();
         started.is_none_or(|at| rt::now().saturating_duration_since(at) < self.0.patience)
     }
 
-    /// Notes a response of a replica.
+    /// Records a response from a replica.
     pub fn responded(&self, replica: ReplicaId) {
         self.0.responded.lock().insert(replica, rt::now());
         self.0.changed.notify_waiters();
     }
 
-    /// Notes that a stream of appends broke before the replica had responded to all of it.
+    /// Records that an append stream failed while requests were in flight.
     pub fn stream_broke(&self, replica: ReplicaId) {
         let mut all = self.0.breaks.lock();
         let before = all.get(&replica).copied();
@@ -123,24 +128,26 @@ impl Contact {
         all.insert(replica, breaks);
     }
 
-    /// Notes a response on a stream of appends.
+    /// Records a response on an append stream.
     pub fn stream_responded(&self, replica: ReplicaId) {
         self.0.breaks.lock().remove(&replica);
         self.responded(replica);
     }
 
-    /// LIVE-5: whether a majority, this replica included, has responded lately. A leader without one must not renew the leases that keep its
-    /// followers from electing another leader. A replica that has just started has had no time to get responses.
+    /// LIVE-5: returns whether a majority, including this replica, has responded recently.
+    ///
+    /// A leader without a quorum must not renew the leases that prevent its followers from electing another leader. A
+    /// replica that has just started is assumed to have a quorum, because it has had no time to receive responses.
     pub fn has_quorum(&self) -> bool {
         self.has_quorum_without(|_| false)
     }
 
-    /// [`Contact::has_quorum`], where some replicas do not count.
+    /// Like [`Contact::has_quorum`], but does not count the excluded replicas.
     fn has_quorum_without(&self, some: impl Fn(ReplicaId) -> bool) -> bool {
         self.is_new() || failpoint(Failpoint::LeadsUnheard) || self.has_majority_without(some)
     }
 
-    /// Whether a majority has responded lately, of which these replicas are no part.
+    /// Returns whether a majority has responded recently, not counting the excluded replicas.
     fn has_majority_without(&self, some: impl Fn(ReplicaId) -> bool) -> bool {
         let now = rt::now();
         let lately = |at: Instant| now.saturating_duration_since(at) < self.0.patience;
@@ -161,8 +168,10 @@ impl Contact {
         members.is_majority(is_reached)
     }
 
-    /// Waits until all that is in the log now is committed, for `limit` at most, before more is sent to a replica that `gets_copy`. If writes need such
-    /// a one, they wait for what it is sent.
+    /// Throttles a snapshot transfer by waiting up to `limit` for all entries currently in the log to commit.
+    ///
+    /// Returns immediately if the quorum depends on a replica that is receiving a snapshot, because the writes are then
+    /// waiting for the transfer.
     pub async fn wait_for_writes(&self, gets_copy: impl Fn(ReplicaId) -> bool, limit: Duration) {
         let Some(mut metrics) = self.0.metrics.get().cloned() else {
             return;
@@ -181,7 +190,7 @@ impl Contact {
         let _ = rt::timeout(limit, committed).await;
     }
 
-    /// Waits until a majority has responded lately.
+    /// Waits until this replica is in contact with a majority.
     pub async fn wait_for_quorum(&self) {
         loop {
             let changed = self.0.changed.notified();
@@ -190,7 +199,7 @@ impl Contact {
             if self.has_quorum() {
                 return;
             }
-            // The voters may change without a response.
+            // Recheck periodically, because the set of voters can change without any response arriving.
             let _ = rt::timeout(self.0.patience, changed).await;
         }
     }
@@ -200,7 +209,7 @@ impl Contact {
 mod tests {
     use super::*;
 
-    /// LIVE-5: a leader whose heartbeats pass, and whose entries do not, gives way to another one for a while.
+    /// LIVE-5: a leader that can deliver heartbeats but not entries temporarily lets another leader be elected.
     #[test]
     fn a_replica_that_no_entry_reaches_counts_as_unreachable_for_a_while() {
         let (began, patience) = (rt::now(), Duration::from_millis(500));
@@ -212,9 +221,9 @@ mod tests {
         };
         let again_and_again = after(&[0, 1_500, 3_000]);
         assert!(again_and_again(3_000) && again_and_again(4_900) && !again_and_again(5_000));
-        assert!(!after(&[0, 1_500])(3_100), "not yet");
-        assert!(!after(&[0])(3_500), "once, and nothing was sent since");
-        assert!(!after(&[0, 5_000])(5_100), "two breaks that are too far apart for a series");
+        assert!(!after(&[0, 1_500])(3_100), "the failures have not lasted long enough");
+        assert!(!after(&[0])(3_500), "a single failure is not sufficient");
+        assert!(!after(&[0, 5_000])(5_100), "the failures are too far apart to form a series");
     }
 
     #[test]

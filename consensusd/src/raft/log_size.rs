@@ -1,21 +1,22 @@
-//! The approximate size of a log up to each index, for retention.
+//! Tracks the approximate size of a log up to each index, for log retention.
 
 use std::collections::VecDeque;
 
-/// Assumed size of a recovered entry. A large one, so that retention errs early.
+/// The assumed size of a recovered entry. The estimate is high, so that the log is purged too early rather than too
+/// late.
 const RECOVERED_ENTRY_BYTES: u64 = 2 << 10;
 const MARK_BYTES: u64 = 256 << 10;
 
-/// Sizes at some indexes of a log.
+/// Cumulative log sizes at sampled indexes.
 pub(super) struct Marks {
-    /// Indexes, ascending, each with the total bytes of the entries before it.
+    /// Indexes in ascending order, each with the total size in bytes of the preceding entries.
     marks: VecDeque<(u64, u64)>,
-    /// Total bytes of all entries, purged ones included.
+    /// The total size in bytes of all entries, including purged ones.
     written: u64,
 }
 
 impl Marks {
-    /// Those of a recovered log with the entries `[first, next)`.
+    /// Creates estimated marks for a recovered log with the entries `[first, next)`.
     pub(super) fn recovered(first: u64, next: u64) -> Marks {
         let step = usize::try_from(MARK_BYTES / RECOVERED_ENTRY_BYTES).unwrap_or(usize::MAX);
         Marks {
@@ -35,7 +36,7 @@ impl Marks {
         self.written += bytes;
     }
 
-    /// Removes the entries from `next` on.
+    /// Removes the entries starting at `next`.
     pub(super) fn truncate(&mut self, next: u64) {
         while self.marks.back().is_some_and(|(index, _)| *index > next) {
             self.marks.pop_back();
@@ -44,19 +45,20 @@ impl Marks {
 
     /// Removes the entries before `first`.
     pub(super) fn purge(&mut self, first: u64) {
-        // The last mark up to the first entry stays: sizes are counted from it.
+        // Retain the last mark at or before the first entry, because sizes are measured from it.
         while self.marks.get(1).is_some_and(|(index, _)| *index <= first) {
             self.marks.pop_front();
         }
     }
 
-    /// The log's approximate size in bytes.
+    /// Returns the approximate size of the log in bytes.
     pub(super) fn size(&self) -> u64 {
         let before = self.marks.front().map_or(0, |(_, before)| *before);
         self.written - before
     }
 
-    /// The last index whose removal leaves about `bytes` of the log; `None`: the log is not larger.
+    /// Returns the index up to which to purge so that about `bytes` remain, or `None` if the log is not larger than
+    /// that.
     pub(super) fn last_beyond(&self, bytes: u64) -> Option<u64> {
         let limit = self.written.checked_sub(bytes)?;
         let found = self.marks.iter().rev().find(|(_, before)| *before <= limit);
@@ -68,7 +70,7 @@ impl Marks {
 mod tests {
     use super::*;
 
-    /// A process that is restarted often must bound its log all the same.
+    /// The log must stay bounded even if the process restarts frequently.
     #[test]
     fn a_recovered_log_can_be_purged_in_parts() {
         let marks = Marks::recovered(10, 1_010).marks;

@@ -1,9 +1,10 @@
-//! openraft's log over the log lane.
+//! Implements openraft's log storage on top of the log channel.
 //!
-//! - RAFT-6: `append` publishes entries to the ring *before* it adds them to the tail cache, from which they are replicated, so that nothing is
-//!   replicated that could be lost with this process.
-//! - `get_log_state` returns durable entries only: it is called once, on the state that storaged has recovered.
-//! - Only `save_vote` waits for the disk. Callbacks of appends stay open while storaged is down, which is no storage error to openraft.
+//! - RAFT-6: `append` publishes entries to the ring *before* adding them to the tail cache, from which they are
+//!   replicated. No entry is therefore replicated while a crash of this process could still lose it.
+//! - `get_log_state` returns only durable entries, because it is called once, on the state that storaged recovered.
+//! - Only `save_vote` waits for the disk. While storaged is down, append callbacks stay pending, so openraft sees no
+//!   storage error.
 
 use super::C;
 use super::convert::{encode_membership, from_entry, from_vote, log_id, position, to_entry, to_vote};
@@ -26,12 +27,13 @@ use std::ops::{Bound, RangeBounds};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// Bytes of entries in one answer of storaged.
+/// The maximum size in bytes of the entries in one response from storaged.
 const READ_BYTES_MAX: u32 = 1 << 20;
-/// Bytes of entries in one append operation, and in one request to a peer. A single entry may be larger.
+/// The maximum size in bytes of the entries in one append operation or one request to a peer. A single entry may exceed
+/// it.
 const BATCH_BYTES_MAX: usize = mareedb_config::bounds::BATCH_BYTES_MAX;
 
-/// Bytes of an entry beside its payload, here and in messages: position, lengths, allocations.
+/// The per-entry overhead in memory and in messages: position, lengths and allocations.
 const ENTRY_OVERHEAD_BYTES: usize = 64;
 
 /// The log of a group.
@@ -55,14 +57,14 @@ struct Inner {
     tail: VecDeque<(EntryOf<C>, usize)>,
     tail_bytes: usize,
     marks: Marks,
-    /// Index after the last entry that is known to be durable. A truncation replaces the counter: appends from before it, which become durable
-    /// later, say nothing of the entries that replace them.
+    /// The index after the last entry known to be durable. A truncation replaces the counter, so that earlier appends
+    /// that complete later cannot mark the replacement entries as durable.
     durable: Arc<AtomicU64>,
 }
 
 impl LogStore {
-    /// The log as storaged has recovered it. `cache_bytes_max` bounds the tail cache; a batch of entries fits the log lane, and a peer frame of
-    /// `peer_message_max` bytes.
+    /// Creates the log from the state that storaged recovered. `cache_bytes_max` bounds the tail cache. Batches are
+    /// sized to fit both the log channel and a peer frame of `peer_message_max` bytes.
     pub fn recovered(
         link: Arc<LogLink>,
         state: &ReplicaState,
@@ -73,7 +75,7 @@ impl LogStore {
         let first = state.purged.map_or(0, |purged| purged.index + 1);
         LogStore {
             group: state.group,
-            // Half of a message: entries are counted with fewer bytes than they take in it.
+            // Use half the message size, because the accounted size of entries is smaller than their encoded size.
             batch_bytes_max: BATCH_BYTES_MAX.min(link.message_max() / 2).min(peer_message_max / 2),
             link,
             inner: Arc::new(Mutex::new(Inner {
@@ -92,47 +94,49 @@ impl LogStore {
         }
     }
 
-    /// When its entries came how far.
+    /// Returns the timestamps of the entries' replication steps.
     pub fn timeline(&self) -> &Timeline {
         &self.timeline
     }
 
-    /// Bounds requests to peers by the command limit of all members, too.
+    /// Additionally bounds requests to peers by the cluster-wide command limit.
     pub fn within_limit_of(self, rpc: Arc<PeerRpc>) -> LogStore {
         LogStore { rpc: Some(rpc), ..self }
     }
 
-    /// Bytes of entries that go to a peer in one request, unless one entry alone is larger.
+    /// Returns the maximum size in bytes of the entries in one request to a peer. A single entry may exceed it.
     fn sent_bytes_max(&self) -> usize {
         let largest = self.rpc.as_ref().map(|all| all.command_limit().largest().bytes);
-        // Half of it, as for a batch.
+        // Use half the limit, for the same reason as in `batch_bytes_max`.
         let carried = largest.map_or(usize::MAX, |bytes| bytes / 2);
         self.batch_bytes_max.min(carried)
     }
 
-    /// The last entry, durable or not.
+    /// Returns the position of the last entry, whether or not it is durable.
     pub fn last(&self) -> Option<LogPosition> {
         self.inner.lock().last.as_ref().map(position)
     }
 
-    /// The last entry that is known to be durable. Its term is known while it is in the cache or the last of all.
+    /// Returns the position of the last entry known to be durable. Its term is known only while the entry is cached or
+    /// is the last in the log.
     pub fn durable(&self) -> Option<LogPosition> {
         self.inner.lock().last_durable().as_ref().map(position)
     }
 
-    /// The log's approximate size in bytes.
+    /// Returns the approximate size of the log in bytes.
     pub fn size(&self) -> u64 {
         self.inner.lock().marks.size()
     }
 
-    /// The number of entries in the log.
+    /// Returns the number of entries in the log.
     pub fn entry_count(&self) -> u64 {
         let inner = self.inner.lock();
         let next = inner.last.map_or(0, |last| last.index + 1);
         next.saturating_sub(inner.first())
     }
 
-    /// Up to which index to purge so that about `bytes` of the log stay; `None`: it is not larger.
+    /// Returns the index up to which to purge so that about `bytes` remain, or `None` if the log is not larger than
+    /// that.
     pub fn beyond_bytes(&self, bytes: u64) -> Option<u64> {
         let inner = self.inner.lock();
         let first = inner.first();
@@ -140,7 +144,8 @@ impl LogStore {
         upto.filter(|upto| *upto >= first)
     }
 
-    /// Up to which index to purge so that so many entries stay; `None`: the log has no more.
+    /// Returns the index up to which to purge so that `entries` entries remain, or `None` if the log is not longer than
+    /// that.
     pub fn beyond_entries(&self, entries: u64) -> Option<u64> {
         let inner = self.inner.lock();
         let upto = inner.last?.index.checked_sub(entries)?;
@@ -148,7 +153,8 @@ impl LogStore {
     }
 }
 
-/// Bytes that an entry counts with. Only a membership, which is rare, is copied for it.
+/// Returns the accounted size of an entry in bytes. Only membership entries, which are rare, are encoded to measure
+/// them.
 fn cost(entry: &EntryOf<C>) -> usize {
     let payload = match &entry.payload {
         EntryPayload::Blank => 0,
@@ -158,7 +164,7 @@ fn cost(entry: &EntryOf<C>) -> usize {
     ENTRY_OVERHEAD_BYTES + payload
 }
 
-/// [`cost`] of an entry in storaged's form.
+/// Returns the [`cost`] of an entry in storaged's representation.
 fn wire_cost(entry: &LogEntry) -> usize {
     ENTRY_OVERHEAD_BYTES + entry.body.payload_bytes()
 }
@@ -177,12 +183,12 @@ impl Inner {
             .or(self.purged.filter(|purged| purged.index == index))
     }
 
-    /// Index of the first entry, or of the next one if there is none.
+    /// Returns the index of the first entry, or the next index if the log is empty.
     fn first(&self) -> u64 {
         self.purged.map_or(0, |purged| purged.index + 1)
     }
 
-    /// Index of the first cached entry; one past the last when none is cached.
+    /// Returns the index of the first cached entry, or the next index if the cache is empty.
     fn cached_from(&self) -> u64 {
         self.tail.front().map_or_else(|| self.last.map_or(0, |last| last.index + 1), |(entry, _)| entry.log_id.index)
     }
@@ -198,7 +204,7 @@ impl Inner {
         self.cached_with_sizes(from, to).map(|(entry, _)| entry.clone()).collect()
     }
 
-    /// Adds an entry that is in the ring to the tail cache, so that it is visible to readers.
+    /// Adds an entry to the tail cache, making it visible to readers. The entry must already be in the ring.
     fn add(&mut self, group: GroupId, entry: EntryOf<C>, size: usize, cache_bytes_max: usize) {
         // RAFT-2: the log has no holes.
         let expected = self.last.map_or(0, |last| last.index + 1);
@@ -215,10 +221,11 @@ impl Inner {
 }
 
 impl LogStore {
-    /// Whether the log has gone past this entry without it: it has another one at its index, or ends before it in a later term.
+    /// Returns whether the log has advanced past `entry` without including it: either it has a different entry at that
+    /// index, or it ends before that index in a later term.
     ///
     /// # Errors
-    /// The log cannot be read.
+    /// Returns an error if the log cannot be read.
     pub async fn bypasses(&self, entry: LogPosition) -> io::Result<bool> {
         let Some(last) = self.last().filter(|last| *last > entry) else {
             return Ok(false);
@@ -227,13 +234,14 @@ impl LogStore {
         Ok(last.index < entry.index || there.iter().any(|it| position(&it.log_id) != entry))
     }
 
-    /// The entries `[from, to)` that exist, up to `bytes_max` bytes but at least one.
+    /// Reads the existing entries in `[from, to)`, up to `bytes_max` bytes but at least one entry.
     async fn read(&self, from: u64, to: u64, bytes_max: usize) -> io::Result<Vec<EntryOf<C>>> {
         let mut entries = Vec::new();
         let mut bytes = 0;
         let mut next = from;
         loop {
-            // Read again after each answer: meanwhile the cache may have dropped entries, or the log was truncated.
+            // Recompute the bounds after each response, because entries may have been evicted from the cache or
+            // truncated in the meantime.
             let (cached_from, end) = {
                 let inner = self.inner.lock();
                 next = next.max(inner.first());
@@ -254,7 +262,7 @@ impl LogStore {
             if next >= end {
                 return Ok(entries);
             }
-            // Entries that the cache has dropped come from storaged: they were in its ring before.
+            // Read evicted entries from storaged. They were published to its ring before this request.
             let answer = self
                 .link
                 .request(StorageRequest::ReadLog {
@@ -267,7 +275,7 @@ impl LogStore {
             let read = match answer {
                 StorageAnswer::Log { entries } => entries,
                 StorageAnswer::Failed { message } => return Err(io::Error::other(message)),
-                other => return Err(io::Error::other(format!("unexpected answer {other:?}"))),
+                other => return Err(io::Error::other(format!("unexpected response from storaged: {other:?}"))),
             };
             if read.is_empty() {
                 return Err(io::Error::other(format!("{}: entries {next}..{end} are not in the log", self.group)));
@@ -279,7 +287,7 @@ impl LogStore {
                 }
                 if entry.position.index != next {
                     return Err(io::Error::other(format!(
-                        "{}: asked for entry {next}, storaged gave {}",
+                        "{}: requested entry {next}, but storaged returned {}",
                         self.group, entry.position
                     )));
                 }
@@ -315,7 +323,7 @@ impl RaftLogReader<C> for LogStore {
     }
 
     async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> Result<Vec<EntryOf<C>>, io::Error> {
-        // These entries go to a peer, and have to fit a frame.
+        // These entries are sent to a peer and must fit in a frame.
         self.read(start, end, self.sent_bytes_max()).await
     }
 
@@ -414,7 +422,7 @@ impl RaftLogStorage<C> for LogStore {
             if let Some(next) = next {
                 self.timeline.logged(next - 1);
             }
-            // RAFT-6: readers see the entries only now.
+            // RAFT-6: the entries become visible to readers only after they are in the ring.
             let mut inner = self.inner.lock();
             for (entry, size) in published {
                 inner.add(self.group, entry, size, self.cache_bytes_max);
@@ -427,13 +435,13 @@ impl RaftLogStorage<C> for LogStore {
 
     async fn truncate_after(&mut self, last: Option<LogIdOf<C>>) -> Result<(), io::Error> {
         if self.last().map(|own| own.index) <= last.map(|last| last.index) {
-            // There is nothing to remove. `last` may be beyond the log's end, which stays.
+            // There is nothing to remove. `last` may be past the end of the log, which must not move.
             return Ok(());
         }
         let committed = self.inner.lock().committed;
         assert!(
             committed.map(|at| at.index) <= last.map(|last| last.index),
-            "RAFT-7: {} is cut after {last:?}, {committed:?} is committed",
+            "RAFT-7: cannot truncate {} after {last:?}, because {committed:?} is committed",
             self.group
         );
         let operation = ToStorage::Truncate { group: self.group, last: last.as_ref().map(position) };
@@ -472,7 +480,7 @@ impl RaftLogStorage<C> for LogStore {
     }
 }
 
-/// Bytes that the entries of a request count with.
+/// Returns the accounted size of a request's entries in bytes.
 pub fn request_bytes(entries: &[EntryOf<C>]) -> usize {
     entries.iter().map(cost).sum()
 }
@@ -492,7 +500,7 @@ mod tests {
         LogPosition { term: 1, index }
     }
 
-    /// Entries up to 5, of which those up to 3 are committed.
+    /// Returns a log with last index 5 and commit index 3.
     fn recovered(sender: Sender) -> LogStore {
         let empty = empty_replica(FIRST_DATA_GROUP, ReplicaId(1), KeyRange::whole());
         let state = ReplicaState { last: Some(at(5)), committed: Some(at(3)), ..empty };
@@ -525,8 +533,8 @@ mod tests {
         log.truncate_after(Some(log_id(at(3)))).await.unwrap();
         assert_eq!(log.last(), Some(at(3)));
         let cut = AssertUnwindSafe(log.truncate_after(Some(log_id(at(2))))).catch_unwind();
-        let panic = cut.await.expect_err("it is committed");
-        let text = panic.downcast_ref::<String>().expect("a text");
+        let panic = cut.await.expect_err("truncating a committed entry should panic");
+        let text = panic.downcast_ref::<String>().expect("the panic payload should be a string");
         assert!(text.starts_with("RAFT-7"), "{text}");
     }
 }

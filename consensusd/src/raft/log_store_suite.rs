@@ -1,7 +1,7 @@
-//! openraft's own test suite for log stores, over consensusd's log store, real rings, and a real storaged on a real directory.
+//! Runs openraft's storage test suite against consensusd's log store, with real rings and a real storaged on disk.
 //!
-//! One storaged serves all tests: each gets a group of its own. The state machine is in memory, since the suite applies entries that were
-//! never in a log, from which ours reads them.
+//! All tests share one storaged, and each gets its own group. An in-memory state machine is used, because the suite
+//! applies entries that were never in a log, whereas the real state machine reads its entries from the log.
 
 use super::convert::{log_id, position};
 use super::log_store::LogStore;
@@ -29,11 +29,12 @@ use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 use std::time::Duration;
 use tokio::sync::Notify;
 
-/// The log store, adapted to two things that the suite does and raft never does.
+/// Adapts the log store to two things that the suite does but Raft never does.
 ///
-/// - It purges a log of which nothing was applied, even beyond its end; storaged refuses a purge beyond what its state machine has persisted
-///   (STO-PURGE). Before a purge, log and state machine are therefore filled up to there.
-/// - It begins a log at index 1; ours has no holes (RAFT-2). The missing entries are added, and hidden from the suite.
+/// - The suite purges unapplied entries, even past the end of the log. storaged rejects a purge beyond what its state
+///   machine has persisted (STO-PURGE), so the log and the state machine are first filled up to the purge index.
+/// - The suite starts a log at index 1, but the log store allows no holes (RAFT-2). The missing entries are added and
+///   hidden from the suite.
 #[derive(Clone)]
 struct Log {
     store: LogStore,
@@ -179,7 +180,7 @@ impl RaftStateMachine<C> for Machine {
 
 struct Groups {
     link: Arc<LogLink>,
-    /// Size of the tail cache. With a small one most reads go to storaged.
+    /// The size of the tail cache. With a small cache, most reads go to storaged.
     cache_bytes: usize,
     next: Arc<AtomicU32>,
 }
@@ -202,7 +203,7 @@ impl StoreBuilder<C, Log, Machine> for Groups {
     }
 }
 
-/// Stops [`pump`] when it is dropped, also by a panic.
+/// Stops [`pump`] when dropped, including during a panic.
 struct End<'a>(&'a AtomicBool);
 impl Drop for End<'_> {
     fn drop(&mut self) {
@@ -210,7 +211,7 @@ impl Drop for End<'_> {
     }
 }
 
-/// consensusd's main loop, as far as the log lane needs it.
+/// Runs the part of consensusd's main loop that drives the log channel.
 fn pump(link: &LogLink, mut receiver: Receiver, bell: &Bell, end: &AtomicBool) {
     while !end.load(Ordering::Relaxed) {
         while let Some((message, upto)) = receiver.try_recv::<FromStorage>().unwrap() {
@@ -266,7 +267,7 @@ fn openrafts_log_suite_over_storaged() {
             }
             Ok::<(), StorageError<C>>(())
         };
-        // Without storaged the suite would wait for ever.
+        // If storaged exited, the suite would wait forever.
         let ended = async {
             let mut look = tokio::time::interval(Duration::from_millis(50));
             while !storaged.is_finished() {
@@ -276,12 +277,12 @@ fn openrafts_log_suite_over_storaged() {
         runtime.block_on(async {
             tokio::select! {
                 tested = suite => tested.unwrap(),
-                () = ended => panic!("storaged ended"),
+                () = ended => panic!("storaged exited unexpectedly"),
             }
         });
     });
-    // storaged waits for the signal in that thread, where it is blocked; no other thread receives it.
-    // SAFETY: the thread has not been joined, so that its id is valid.
+    // storaged blocks the signal and waits for it in its own thread, so no other thread receives it.
+    // SAFETY: the thread has not been joined, so its id is valid.
     let result = unsafe { libc::pthread_kill(storaged.as_pthread_t(), libc::SIGTERM) };
     assert_eq!(result, 0);
     assert_eq!(storaged.join().unwrap(), ExitCode::Done);

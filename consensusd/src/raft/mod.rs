@@ -1,9 +1,10 @@
-//! The raft library, openraft, behind types of our own: nothing outside of this folder names it. Others use [`Raft`], [`Status`], and the
-//! messages of [`crate::messages::raft`].
+//! Wraps the Raft library, openraft, so that no code outside this folder refers to it. Other modules use [`Raft`],
+//! [`Status`] and the messages in [`crate::messages::raft`].
 //!
-//! openraft's node id is a *replica id*, allocated per placement and never reused (RAFT-5); its node payload says which node holds the replica.
-//! `leader_id_std` gives at most one leader a term (RAFT-1). openraft keeps committed entries on later leaders (RAFT-7), if logs keep DUR-1 and
-//! RAFT-2.
+//! openraft's node id is a *replica id*, which is allocated per placement and never reused (RAFT-5). Its node payload
+//! identifies the node that holds the replica. `leader_id_std` guarantees at most one leader per term (Election Safety,
+//! RAFT-1). openraft guarantees that later leaders have all committed entries (Leader Completeness, RAFT-7), provided
+//! that the logs uphold DUR-1 and RAFT-2.
 
 mod append_stream;
 pub mod catch_up;
@@ -13,7 +14,7 @@ pub mod last_contact;
 mod log_size;
 pub mod log_store;
 #[cfg(test)]
-#[expect(clippy::disallowed_methods, reason = "its time is the machine's")]
+#[expect(clippy::disallowed_methods, reason = "the suite runs in real time")]
 mod log_store_suite;
 pub mod network;
 mod overlap;
@@ -32,7 +33,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use std::fmt;
 
-/// The target of the library's log lines.
+/// The tracing target of the Raft library's log lines.
 pub const LOG_TARGET: &str = "openraft";
 
 /// A stamped command, encoded as in the log.
@@ -54,7 +55,7 @@ impl fmt::Display for Reply {
 }
 
 openraft::declare_raft_types!(
-    /// The types with which openraft runs here.
+    /// The type configuration for openraft.
     pub C:
         D = Payload,
         R = Reply,

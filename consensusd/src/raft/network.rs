@@ -1,4 +1,4 @@
-//! openraft's network over peer RPC.
+//! Implements openraft's network traits on top of peer RPC.
 
 use super::C;
 use super::append_stream::{AppendStream, SILENT};
@@ -38,38 +38,40 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::oneshot;
 
-/// Bytes after which a part of a snapshot ends, at least and at most. In between it goes by the rings of all members: each part takes the way of a
-/// command through them, and one after the other is sent, so that small ones would be slow.
+/// The lower and upper bound of the snapshot chunk size, in bytes. Within these bounds the size depends on the members'
+/// rings, through which a chunk travels like a command. Chunks are sent sequentially, so small ones would be slow.
 const PART_BYTES: (u32, u32) = (64 << 10, 512 << 10);
-/// A part has so much less than the largest command, for what surrounds each of its entries.
+/// The ratio of the command limit to the chunk size, which leaves space for per-entry overhead.
 const PART_DIVISOR: usize = 4;
 
-/// Timeout of a part of a snapshot, the installation after the last one included.
+/// The timeout for one snapshot chunk. For the last chunk, it includes the installation.
 const PART_TIMEOUT: Duration = Duration::from_secs(30);
-/// After so long a part is sent once more: a response is lost if the receiver's connection begins anew, as it does when that node has just joined.
+/// How long to wait for a response before resending a chunk. A response is lost if the receiver reconnects, as it does
+/// just after joining the cluster.
 const PART_PATIENCE: Duration = Duration::from_secs(3);
-/// Between two parts the writes that wait are committed, for so many times as long as a part takes: a copy leaves them most of the machine, and ends all
-/// the same.
+/// How long a transfer waits between chunks for pending writes to commit, as a multiple of the time a chunk takes. This
+/// leaves most resources to the writes and still lets the transfer finish.
 const WRITES_FIRST: u32 = 3;
-/// Pause before a part is sent again after an error.
+/// The delay before resending a chunk after an error.
 const PART_PAUSE: Duration = Duration::from_millis(500);
 
-/// A call lasts for so many times the patience. openraft does not wait so long, but a late response still shows that the replica is reached.
+/// The call timeout, as a multiple of the contact timeout. openraft gives up earlier, but a late response still shows
+/// that the replica is reachable.
 const CALL_LASTS: u32 = 4;
 
-/// Bytes after which a part of a snapshot ends.
+/// Returns the target size of a snapshot chunk in bytes.
 pub(crate) fn part_bytes(rpc: &PeerRpc) -> u32 {
     let (least, most) = PART_BYTES;
     let limit = rpc.command_limit().largest().bytes / PART_DIVISOR;
     u32::try_from(limit).unwrap_or(most).clamp(least, most)
 }
 
-/// Makes a replica's connections to the others of its group.
+/// Creates a replica's connections to the other replicas of its group.
 #[derive(Clone)]
 pub struct Factory {
-    /// RPC to peers.
+    /// The peer RPC client.
     pub rpc: Arc<PeerRpc>,
-    /// The log lane, for reading snapshots.
+    /// The log channel, used to read snapshots.
     pub link: Arc<LogLink>,
     /// Id of the cluster.
     pub cluster: RandomId,
@@ -77,11 +79,11 @@ pub struct Factory {
     pub group: GroupId,
     /// Id of this replica.
     pub from: ReplicaId,
-    /// Which replicas have responded lately.
+    /// Tracks which replicas have responded recently.
     pub contact: Contact,
-    /// Members whose missing entries the log keeps.
+    /// The members for which the log retains missing entries.
     pub catching_up: CatchingUp,
-    /// When entries came how far.
+    /// The timestamps of the entries' replication steps.
     pub timeline: Timeline,
 }
 
@@ -126,7 +128,7 @@ pub(super) fn unexpected<T>(response: &Response) -> Result<T, RPCError<C>> {
     Err(RPCError::Network(NetworkError::from_string(format!("unexpected response {response:?}"))))
 }
 
-/// An opened snapshot, for which storaged keeps a version. Closed on drop, also when its sender is cancelled.
+/// An open snapshot, for which storaged pins a version. It is closed on drop, even if the transfer is cancelled.
 struct OpenSnapshot {
     link: Arc<LogLink>,
     snapshot: RandomId,
@@ -139,7 +141,7 @@ impl Drop for OpenSnapshot {
 }
 
 impl Connection {
-    /// Where the replica's node is now.
+    /// Returns the current address of the target replica's node.
     fn addr(&self) -> String {
         self.rpc.addresses().of(&self.place)
     }
@@ -156,17 +158,17 @@ impl Connection {
             if response.is_ok() {
                 contact.responded(route.to);
             }
-            // openraft may have given up.
+            // openraft may have stopped waiting.
             let _ = sender.send(response);
         });
         match rt::timeout(option.hard_ttl(), receiver).await {
             Ok(Ok(response)) => response.map_err(from_rpc_error),
-            _ => Err(RPCError::Network(NetworkError::from_string("no response in time"))),
+            _ => Err(RPCError::Network(NetworkError::from_string("timed out waiting for a response"))),
         }
     }
 
-    /// Sends a stream of one request as a single call. openraft sends each heartbeat as such a stream, beside that of its replication, which a
-    /// second stream would end.
+    /// Sends a single-request stream as a plain call. openraft sends each heartbeat as such a stream, and opening a
+    /// second stream would close the replication stream.
     async fn append_once(
         &self,
         request: AppendEntriesRequest<C>,
@@ -179,13 +181,13 @@ impl Connection {
         let last = request.entries.last().map(|entry| entry.log_id);
         let response = self.call(Request::Append(from_append(request)), option).await?;
         match (&response, before) {
-            // Before the first entry there is none that the receiver could lack.
+            // A conflict is impossible if the request has no previous entry.
             (Response::Append(AppendResponse::Conflict), None) => unexpected(&response),
             (Response::Append(appended), _) => {
-                // A heartbeat names the last entry that the receiver has acknowledged.
+                // A heartbeat refers to the last entry that the receiver acknowledged.
                 if *appended == AppendResponse::Conflict && last.is_none() {
                     let (group, node) = (self.route.group, &self.place.name);
-                    tracing::warn!(%group, node, "a member lacks entries that it has acknowledged: was it started on an older copy of its directory?");
+                    tracing::warn!(%group, node, "a member is missing entries that it acknowledged earlier: check whether it was started from an older copy of its directory");
                 }
                 let appended = to_append_response(appended).map_err(invalid)?;
                 Ok(appended.into_stream_result(before, last.or(before)))
@@ -194,7 +196,8 @@ impl Connection {
         }
     }
 
-    /// Whether the receiver's log has the entry before `probe`, a request without entries; `None`: it does not respond.
+    /// Sends `probe`, a request without entries, and returns whether the receiver's log contains its previous entry.
+    /// Returns `None` if the receiver does not respond.
     async fn matches(&self, probe: AppendEntriesRequest<C>) -> Option<bool> {
         // LIVE-5
         self.contact.wait_for_quorum().await;
@@ -211,8 +214,8 @@ impl Connection {
         }
     }
 
-    /// LIVE-5: sends a pre-vote, which a leader without a majority does in the place of a heartbeat: it renews no lease, and shows whether another
-    /// leader was elected.
+    /// LIVE-5: sends a pre-vote in place of a heartbeat while the leader has no quorum. A pre-vote does not renew the
+    /// lease, but reveals whether another leader has been elected.
     async fn look_for_later_vote(
         &self,
         own: &VoteOf<C>,
@@ -225,7 +228,7 @@ impl Connection {
                 let vote = to_vote(&response.vote).map_err(invalid)?;
                 Ok(Err(StreamAppendError::HigherVote(vote)))
             }
-            Response::Vote(_) => Err(RPCError::Network(NetworkError::from_string("no majority has responded lately"))),
+            Response::Vote(_) => Err(RPCError::Network(NetworkError::from_string("no majority has responded recently"))),
             other => unexpected(&other),
         }
     }
@@ -241,16 +244,16 @@ impl Connection {
         let group = self.route.group;
         let (sender, opened) = oneshot::channel();
         let link = self.link.clone();
-        // A task of its own: if this call is cancelled before the snapshot opens, the task still gets its id, and closes it.
+        // Use a separate task, so that the snapshot is still closed if this call is cancelled before it opens.
         rt::spawn(async move {
             let answer = link.request(StorageRequest::OpenSnapshot { group }).await;
             let _ = sender.send(match answer {
                 StorageAnswer::Opened { snapshot, meta } => Ok((OpenSnapshot { link, snapshot }, meta)),
                 StorageAnswer::Failed { message } => Err(message),
-                _ => Err("the snapshot does not open".into()),
+                _ => Err("failed to open the snapshot: unexpected response from storaged".into()),
             });
         });
-        let opened = opened.await.unwrap_or_else(|_| Err("the snapshot was not opened".into()));
+        let opened = opened.await.unwrap_or_else(|_| Err("failed to open the snapshot: the task was dropped".into()));
         let (open, meta) = opened.map_err(|message| StreamingError::Network(NetworkError::from_string(message)))?;
         self.send_parts(vote, open.snapshot, &meta).await
     }
@@ -259,12 +262,14 @@ impl Connection {
         let request = StorageRequest::ReadSnapshot { snapshot, cursor, max_bytes: part_bytes(&self.rpc) };
         match self.storage(request).await? {
             StorageAnswer::Chunk(chunk) => Ok(chunk),
-            _ => Err(StreamingError::Network(NetworkError::from_string("the snapshot does not read"))),
+            _ => Err(StreamingError::Network(NetworkError::from_string("failed to read the snapshot: unexpected response from storaged"))),
         }
     }
 
-    /// Sends a part, which the receiver takes once, however often it comes: again while no answer comes or the connection is lost, since without it the
-    /// whole copy would begin anew. `took`: how long the last part took, and then this one.
+    /// Sends a chunk, retrying after a timeout or a lost connection so that the whole transfer need not restart. The
+    /// receiver ignores duplicates.
+    ///
+    /// `elapsed` holds the duration of the previous chunk and is updated with the duration of this one.
     async fn send_part(&self, request: Request, took: &mut Duration) -> Result<Response, StreamingError<C>> {
         let call = async || {
             let addr = self.addr();
@@ -275,7 +280,7 @@ impl Connection {
         let began = rt::now();
         let mut wait = PART_PATIENCE.max(*took * 4);
         let answered = async {
-            // The answer to an earlier call does as well.
+            // A response to any of the attempts is sufficient.
             let mut calls = FuturesUnordered::new();
             loop {
                 calls.push(call());
@@ -284,7 +289,7 @@ impl Connection {
                     Ok(Some(Err(error @ (RpcError::Refused(_) | RpcError::TooLarge(_))))) => {
                         return Err(error);
                     }
-                    // Nothing is lost yet, and the log is not to wait for a dead member (ADR 21).
+                    // Failing now loses no progress, and the log must not be retained for a dead member (ADR 21).
                     Ok(Some(Err(error @ RpcError::Disconnected(_)))) if is_first => {
                         return Err(error);
                     }
@@ -294,10 +299,10 @@ impl Connection {
             }
         };
         let response = rt::timeout(PART_TIMEOUT, answered).await.map_err(|_| {
-            let why = "a part of the snapshot is not answered in time";
+            let why = "timed out sending a snapshot chunk";
             StreamingError::Network(NetworkError::from_string(why))
         })?;
-        // What a lost connection took says little of the next part.
+        // Cap the estimate, because time lost to a broken connection says little about the next chunk.
         *took = (rt::now().saturating_duration_since(began)).min(PART_TIMEOUT / 8);
         response.map_err(|error| from_rpc_error(error).into())
     }
@@ -308,7 +313,7 @@ impl Connection {
         snapshot: RandomId,
         meta: &mareedb_ipc::wire::lasting::log::SnapshotMeta,
     ) -> Result<SnapshotResponse<C>, StreamingError<C>> {
-        // The receiver could not install an invalid one.
+        // Validate the metadata first, because the receiver could not install an invalid snapshot.
         to_snapshot_meta(meta).map_err(|error| StreamingError::from(invalid(error)))?;
         let install = RandomId::draw();
         let mut chunk = self.read_part(snapshot, Bytes::new()).await?;
@@ -319,8 +324,8 @@ impl Connection {
             let pairs = chunk.entries.iter();
             let bytes: usize = pairs.map(|(key, value)| key.len() + value.len()).sum();
             if next.is_none() {
-                // LIVE-5: the installation renews the lease.
-                let no_quorum = |_| StreamingError::Network(NetworkError::from_string("no majority responds"));
+                // LIVE-5: wait for a quorum, because the installation renews the lease.
+                let no_quorum = |_| StreamingError::Network(NetworkError::from_string("no majority is responding"));
                 rt::timeout(PART_TIMEOUT, self.contact.wait_for_quorum()).await.map_err(no_quorum)?;
             }
             let request = Request::Snapshot {
@@ -330,7 +335,7 @@ impl Connection {
                 finish: next.is_none().then(|| (from_vote(&vote), meta.clone())),
             };
             let call = self.send_part(request, &mut took);
-            // The next part is read while this one is under way.
+            // Read the next chunk while this one is in flight.
             let read = async {
                 match next {
                     Some(cursor) => self.read_part(snapshot, cursor).await.map(Some),
@@ -364,7 +369,7 @@ impl Connection {
 impl RaftNetworkV2<C> for Connection {
     type SnapshotData = SnapshotHandle;
 
-    /// Never called: only openraft's default `stream_append` would, which is replaced below.
+    /// Never called. The only caller is openraft's default `stream_append`, which is overridden below.
     async fn append_entries(
         &mut self,
         request: AppendEntriesRequest<C>,
@@ -376,7 +381,7 @@ impl RaftNetworkV2<C> for Connection {
         }
     }
 
-    /// Sends requests as they come, without waiting for responses, which come in the same order.
+    /// Pipelines requests without waiting for responses. Responses arrive in request order.
     fn stream_append<'s, S>(
         &'s mut self,
         input: S,
@@ -389,8 +394,8 @@ impl RaftNetworkV2<C> for Connection {
         let (route, contact, catching_up) = (self.route, self.contact.clone(), self.catching_up.clone());
         let timeline = self.timeline.clone();
         let connection: &'s Connection = self;
-        // openraft waits for the end of its back-off where the first request is taken from it: a stream that failed before that would be opened
-        // again at once, and again.
+        // Read the first request before opening the stream, because that is where openraft applies its backoff. A
+        // stream that failed earlier would be reopened in a tight loop.
         let opened = async move {
             let mut input = input;
             let Some(first) = input.next().await else {
@@ -447,7 +452,7 @@ impl RaftNetworkV2<C> for Connection {
         _option: RPCOption,
     ) -> Result<SnapshotResponse<C>, StreamingError<C>> {
         let permits = self.rpc.snapshot_permits(&self.addr()).map_err(from_rpc_error)?;
-        // The snapshot that is opened is newer, but openraft sends the entries after this one.
+        // The snapshot that is actually sent is newer, but openraft resumes replication after this index.
         let last = snapshot.meta.last_log_id.map_or(0, |at| at.index);
         let sending = self.catching_up.begin_snapshot(self.route.to, last);
         let send = async {
@@ -532,7 +537,7 @@ mod tests {
         assert!(matches!(sent, Err(StreamingError::Closed(_))));
         tokio::task::yield_now().await;
         let Some((request, StorageRequest::OpenSnapshot { .. })) = taken(&mut receiver) else {
-            panic!("it was not asked for");
+            panic!("expected a request to open the snapshot");
         };
         let snapshot = RandomId(5);
         let body = StorageAnswer::Opened { snapshot, meta: nothing };

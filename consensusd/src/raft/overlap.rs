@@ -1,18 +1,21 @@
-//! Leaves out of an append the entries that its receiver has.
+//! Removes the entries that the follower already has from an `AppendEntries` request.
 //!
-//! A new leader does not know where its followers' logs end. openraft searches the end by sending hundreds of entries from the middle of what
-//! a follower may lack. Over a narrow link those take longer than a leadership lasts, and nobody can write (LIVE-6). So this module first
-//! searches it with probes: requests without entries.
+//! A new leader does not know where its followers' logs end. openraft searches for the end by sending hundreds of
+//! entries from the middle of the range that may be missing. Over a slow link, this takes longer than the leader stays
+//! in office, and no write can commit (LIVE-6). This module therefore finds the end first, using probes: requests
+//! without entries.
 
 use super::C;
 use super::log_store::request_bytes;
 use openraft::raft::AppendEntriesRequest;
 
-/// Smaller requests are sent at once: on most links they take no longer than a probe.
+/// Requests up to this size are sent without probing, because on most links they take no longer than a probe.
 const LARGE_BYTES: usize = 16 << 10;
 
-/// Returns the request without the entries that its receiver has. `matches` sends a probe: whether the receiver's log has the entry before it;
-/// `None`: there is no response.
+/// Returns `request` without the entries that the follower already has.
+///
+/// `matches` sends a probe and returns whether the follower's log contains the probe's previous entry, or `None` if
+/// there is no response.
 pub(super) async fn without_known_entries<F: Future<Output = Option<bool>>>(
     mut request: AppendEntriesRequest<C>,
     matches: impl Fn(AppendEntriesRequest<C>) -> F,
@@ -29,7 +32,7 @@ pub(super) async fn without_known_entries<F: Future<Output = Option<bool>>>(
         entries: Vec::new(),
         leader_commit: None,
     };
-    // The receiver has the first `known` entries of the request, and not the first `missing`.
+    // Invariant: the follower has the first `known` entries of the request, but not all of the first `missing`.
     let counts = request.entries.len() + 1;
     let (mut known, mut missing) = (None, counts);
     loop {
@@ -38,7 +41,7 @@ pub(super) async fn without_known_entries<F: Future<Output = Option<bool>>>(
             break;
         }
         let count = match known {
-            // From the end, since most followers lack next to nothing.
+            // Search backwards from the end, because most followers are almost up to date.
             None => missing.saturating_sub((counts - missing).max(1)),
             Some(_) => usize::midpoint(first, missing),
         };
@@ -53,7 +56,7 @@ pub(super) async fn without_known_entries<F: Future<Output = Option<bool>>>(
             request.prev_log_id = probe(&request, known).prev_log_id;
             request.entries.drain(..known);
         }
-        // The receiver reports the conflict again, and openraft searches further back.
+        // The follower will report the conflict again, and openraft then searches further back.
         None => request.entries.clear(),
     }
     request
@@ -74,7 +77,7 @@ mod tests {
 
     const ENTRIES: u64 = 300;
 
-    /// The entries after index 100.
+    /// Returns a request with the entries after index 100.
     fn request(bytes: usize) -> AppendEntriesRequest<C> {
         let at = |index| log_id(LogPosition { term: 1, index });
         let entry = |index| openraft::Entry {
@@ -89,7 +92,7 @@ mod tests {
         }
     }
 
-    /// The request that is sent to a receiver whose log ends there, and the number of probes before it.
+    /// Returns the request that is sent to a follower whose log ends at `end`, and the number of probes needed.
     fn sent_to(end: u64) -> (AppendEntriesRequest<C>, u32) {
         let probes = Cell::new(0);
         let matches = |probe: AppendEntriesRequest<C>| {
@@ -98,7 +101,7 @@ mod tests {
             ready(Some(probe.prev_log_id.is_none_or(|at| at.index <= end)))
         };
         let sent = without_known_entries(request(1_000), matches).now_or_never();
-        (sent.expect("nothing is waited for"), probes.get())
+        (sent.expect("the future should be ready"), probes.get())
     }
 
     /// LIVE-6
@@ -113,10 +116,10 @@ mod tests {
             assert!(probes <= 18, "{probes} probes");
         }
         assert_eq!(sent_to(100 + ENTRIES).1, 1);
-        assert_eq!(sent_to(99 + ENTRIES).1, 2, "it lacks the leader's first entry");
+        assert_eq!(sent_to(99 + ENTRIES).1, 2, "the follower is missing only the leader's first entry");
         let (sent, _) = sent_to(50);
         assert_eq!(sent.prev_log_id.map(|at| at.index), Some(100));
-        assert!(sent.entries.is_empty(), "it lacks what is before");
+        assert!(sent.entries.is_empty(), "the follower is missing the preceding entries");
     }
 
     #[test]
@@ -126,7 +129,7 @@ mod tests {
         assert_eq!(sent.unwrap().entries.len() as u64, ENTRIES);
         let mut short = request(0);
         short.entries.truncate(10);
-        let sent = without_known_entries(short, |_| -> Ready<_> { panic!("it is short") });
+        let sent = without_known_entries(short, |_| -> Ready<_> { panic!("a small request should not be probed") });
         let sent = sent.now_or_never();
         assert_eq!(sent.unwrap().entries.len(), 10);
     }

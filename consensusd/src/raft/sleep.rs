@@ -1,4 +1,5 @@
-//! Whether a replica is used. The main loop does not look at one that sleeps (ADR 48), which still handles all that reaches it.
+//! Tracks whether a replica is in use. The main loop does not poll a sleeping replica (ADR 48), but the replica still
+//! handles every request it receives.
 
 use super::Raft;
 use std::sync::atomic::AtomicBool;
@@ -9,27 +10,27 @@ use std::sync::{Arc, OnceLock};
 pub(super) struct Sleep {
     is_asleep: AtomicBool,
     is_used: AtomicBool,
-    /// Set when it wakes; shared by all replicas of the node.
+    /// A flag that is set when the replica wakes. All replicas on the node share it.
     has_any_woken: OnceLock<Arc<AtomicBool>>,
 }
 
 impl Raft {
-    /// Whether this replica sleeps.
+    /// Returns whether this replica is asleep.
     pub fn is_asleep(&self) -> bool {
         self.sleep.is_asleep.load(Relaxed)
     }
 
-    /// Whether [`Raft::wake`] was called since the last call of this.
+    /// Returns whether [`Raft::wake`] has been called since the previous call to this method.
     pub fn take_use(&self) -> bool {
         self.sleep.is_used.swap(false, Relaxed)
     }
 
-    /// Lets this replica sleep until it is used.
+    /// Puts this replica to sleep until its next use.
     pub fn fall_asleep(&self) {
         self.sleep.is_asleep.store(true, Relaxed);
     }
 
-    /// Notes that this replica is used.
+    /// Marks this replica as used, waking it if it is asleep.
     pub fn wake(&self) {
         self.sleep.is_used.store(true, Relaxed);
         if self.sleep.is_asleep.swap(false, Relaxed)
@@ -39,9 +40,9 @@ impl Raft {
         }
     }
 
-    /// Has this replica set a flag whenever it wakes.
+    /// Registers a flag to set whenever this replica wakes.
     pub fn report_wakes_to(&self, flag: Arc<AtomicBool>) {
-        // A replica is added to its node once.
+        // This is set only once, when the replica is added to its node.
         let _ = self.sleep.has_any_woken.set(flag);
     }
 }

@@ -1,4 +1,5 @@
-//! openraft's state machine over the log lane. storaged has the entries already, so that a request to apply only names an index.
+//! Implements openraft's state machine on top of the log channel. storaged already has the entries, so an apply request
+//! only carries an index.
 
 use super::convert::{from_snapshot_meta, position, to_snapshot_meta};
 use super::timeline::Timeline;
@@ -16,16 +17,16 @@ use openraft::{EntryPayload, OptionalSend, RaftSnapshotBuilder};
 use std::collections::BTreeMap;
 use std::io;
 
-/// What openraft passes around as a snapshot. The data stays in storaged.
+/// The handle that openraft treats as snapshot data. The data itself stays in storaged.
 #[derive(Clone, Debug)]
 pub enum SnapshotHandle {
-    /// This node's state, as it is when the snapshot is sent.
+    /// The local state at the time the snapshot is sent.
     Own,
-    /// A received snapshot with this installation id, complete and not yet installed.
+    /// A fully received snapshot that is not yet installed, identified by its installation id.
     Received(RandomId),
 }
 
-/// The state machine of a group. Cloning it gives another handle.
+/// A handle to a group's state machine. Clones refer to the same state machine.
 #[derive(Clone)]
 pub struct StateMachine {
     group: GroupId,
@@ -35,7 +36,8 @@ pub struct StateMachine {
 }
 
 impl StateMachine {
-    /// The state machine as storaged has recovered it. `timeline`: that of its log.
+    /// Creates the state machine from the state that storaged recovered. `timeline` must be the timeline of the group's
+    /// log.
     pub fn recovered(
         storage_session: StorageSession,
         group: GroupId,
@@ -54,14 +56,14 @@ impl StateMachine {
 }
 
 fn unexpected(answer: &StorageAnswer) -> io::Error {
-    io::Error::other(format!("storaged answered something else: {answer:?}"))
+    io::Error::other(format!("unexpected response from storaged: {answer:?}"))
 }
 
 impl RaftSnapshotBuilder<C> for StateMachine {
     type SnapshotData = SnapshotHandle;
 
     async fn build_snapshot(&mut self) -> Result<SnapshotOf<C, SnapshotHandle>, io::Error> {
-        // STO-PURGE: `meta` names what is *persisted*, since openraft purges the log up to there.
+        // STO-PURGE: `meta` must describe the *persisted* state, because openraft purges the log up to that point.
         let group = self.group;
         match self.request(StorageRequest::BuildSnapshot { group }).await? {
             StorageAnswer::Snapshot(meta) => {
@@ -104,9 +106,9 @@ impl RaftStateMachine<C> for StateMachine {
             responder.send(Reply(outcome));
         }
         for index in waiting.keys() {
-            // The entry is applied, and its outcome forgotten. The proposer gets `Uncertain`, and sends the command again with the same
-            // identity.
-            tracing::warn!(group = %self.group, index, "storaged gave no outcome");
+            // The entry was applied, but its outcome is lost. The proposer receives `Uncertain` and retries the command
+            // with the same identity.
+            tracing::warn!(group = %self.group, index, "storaged returned no outcome for an applied entry");
         }
         for responder in waiting.into_values().chain(others) {
             responder.send(Reply(Bytes::new()));
@@ -120,7 +122,7 @@ impl RaftStateMachine<C> for StateMachine {
 
     async fn install_snapshot(&mut self, meta: &SnapshotMetaOf<C>, snapshot: SnapshotHandle) -> Result<(), io::Error> {
         let SnapshotHandle::Received(install) = snapshot else {
-            return Err(io::Error::other("this node's own state is no received snapshot"));
+            return Err(io::Error::other("cannot install this node's own state as a snapshot"));
         };
         let request = StorageRequest::FinishInstall { group: self.group, install, meta: from_snapshot_meta(meta) };
         match self.request(request).await? {

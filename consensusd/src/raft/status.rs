@@ -1,4 +1,4 @@
-//! The state of a group's replica, as raft has it.
+//! The Raft state of a replica.
 
 use super::C;
 use super::convert::{from_membership, position};
@@ -15,13 +15,13 @@ use std::time::Duration;
 /// A replica's role in its group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum State {
-    /// Replicates its log to the others.
+    /// Replicates its log to the other replicas.
     Leader,
-    /// Asks for votes.
+    /// Requests votes in an election.
     Candidate,
-    /// Follows, and votes.
+    /// Receives the log and votes.
     Follower,
-    /// Follows, and does not vote; also a replica that has no members yet or has ended.
+    /// Receives the log but does not vote. Also used for a replica that has no membership yet or has stopped.
     Learner,
 }
 
@@ -36,42 +36,42 @@ impl From<ServerState> for State {
     }
 }
 
-/// Leader and term: what the main loop looks at in every turn, since it costs little.
+/// The leader and term. They are cheap to read, so the main loop checks them in every iteration.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Leadership {
     /// This replica's role.
     pub state: State,
-    /// The leader; `None`: this replica knows none.
+    /// The leader, if known.
     pub leader: Option<ReplicaId>,
-    /// This replica's present term.
+    /// This replica's current term.
     pub term: u64,
 }
 
-/// Why a group runs no longer.
+/// The reason a group has stopped.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Ended {
-    /// The error as text.
+    /// The error message.
     pub why: String,
-    /// Whether its log or its state machine has failed.
+    /// Whether the failure occurred in the log or the state machine.
     pub by_storage: bool,
 }
 
-/// The state of a replica at one moment.
+/// A point-in-time view of a replica's state.
 #[derive(Clone, Debug)]
 pub struct Status {
     /// Id of this replica.
     pub id: ReplicaId,
     /// This replica's role.
     pub state: State,
-    /// The leader; `None`: this replica knows none.
+    /// The leader, if known.
     pub leader: Option<ReplicaId>,
-    /// This replica's present term.
+    /// This replica's current term.
     pub term: u64,
-    /// Index of the log's last entry.
+    /// The last log index.
     pub last: Option<u64>,
     /// The last entry that is known to be committed.
     pub committed: Option<LogPosition>,
-    /// The last entry that is applied, as far as raft knows.
+    /// The last entry that Raft knows to be applied.
     pub applied: Option<LogPosition>,
     /// The last entry that the newest snapshot covers.
     pub snapshot: Option<LogPosition>,
@@ -79,11 +79,11 @@ pub struct Status {
     pub purged: Option<LogPosition>,
     /// The group's members.
     pub members: Members,
-    /// Index of the last entry that each replica has acknowledged. Empty unless this replica leads.
+    /// The match index of each replica. Empty unless this replica is the leader.
     pub matched: BTreeMap<ReplicaId, Option<u64>>,
     /// Time since a majority last confirmed this leader.
     pub quorum_age: Option<Duration>,
-    /// Set when the group runs no longer.
+    /// Set once the group has stopped.
     pub ended: Option<Ended>,
 }
 
@@ -112,49 +112,50 @@ impl Status {
         }
     }
 
-    /// Whether this replica leads.
+    /// Returns whether this replica is the leader.
     pub fn leads(&self) -> bool {
         self.state == State::Leader
     }
 }
 
-/// The members of a group. Cloning it gives another handle.
+/// The membership configuration of a group. Cloning is cheap.
 #[derive(Clone, Debug)]
 pub struct Members(pub(super) Arc<StoredMembershipOf<C>>);
 
 impl Members {
-    /// All replicas with their nodes, learners included.
+    /// Returns all replicas, including learners, with their locations.
     pub fn all(&self) -> impl Iterator<Item = (ReplicaId, &Place)> {
         let all = self.0.nodes();
         all.map(|(replica, place)| (ReplicaId(*replica), place))
     }
 
-    /// The node that holds a replica; `None`: it is no member.
+    /// Returns the location of a replica, or `None` if it is not a member.
     pub fn place(&self, replica: ReplicaId) -> Option<&Place> {
         self.0.get_node(&replica.0)
     }
 
-    /// The replicas that vote; while members change, those of both configurations.
+    /// Returns the voters. During joint consensus, this is the union of both configurations.
     pub fn voters(&self) -> BTreeSet<ReplicaId> {
         self.0.voter_ids().map(ReplicaId).collect()
     }
 
-    /// The voters; two sets while they change.
+    /// Returns the voter sets: one, or two during joint consensus.
     pub fn voter_sets(&self) -> Vec<Vec<ReplicaId>> {
         self.0.get_joint_config().iter().map(|voters| voters.iter().copied().map(ReplicaId).collect()).collect()
     }
 
-    /// Voters and nodes, as entries have them.
+    /// Returns the configuration in the form that is stored in log entries.
     pub fn to_membership(&self) -> Membership {
         from_membership(self.0.membership())
     }
 
-    /// The entry that has made them the members; `None`: there is none yet.
+    /// Returns the position of the entry that established this configuration, or `None` if there is none yet.
     pub fn since(&self) -> Option<LogPosition> {
         self.0.log_id().as_ref().map(position)
     }
 
-    /// Whether `has` holds for a majority of the voters; while members change, for one of each configuration.
+    /// Returns whether `predicate` holds for a majority of the voters. Joint consensus requires a majority in each
+    /// configuration.
     pub fn is_majority(&self, has: impl Fn(ReplicaId) -> bool) -> bool {
         is_majority(self.0.get_joint_config(), has)
     }
@@ -183,6 +184,6 @@ mod tests {
         assert!(!is_majority(&both, has(&[1, 2])));
         assert!(is_majority(&both, has(&[1, 3, 4])));
         let four = BTreeSet::from([1, 2, 3, 4]);
-        assert!(!is_majority(&[four], has(&[1, 2])), "half is none");
+        assert!(!is_majority(&[four], has(&[1, 2])), "half of the voters is not a majority");
     }
 }

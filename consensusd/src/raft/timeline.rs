@@ -1,5 +1,5 @@
-//! When entries came how far on their way: into the log, onto the disks, committed, applied. Each step is noted once for all entries that took it
-//! together, and forgotten soon after they are applied.
+//! Records when entries were appended, persisted, committed and applied. Each step is recorded once per batch of
+//! entries and discarded soon after the entries are applied.
 
 use crate::rt;
 use mareedb_ipc::wire::ReplicaId;
@@ -9,16 +9,16 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-/// Rounds of applying after which the entries of one are forgotten: by then their outcomes are sent.
+/// The number of apply rounds for which timestamps are retained. Outcomes of older rounds have already been sent.
 const ROUNDS_MAX: usize = 32;
-/// Marks of one kind, however much waits.
+/// The maximum number of marks per step, regardless of the backlog.
 const MARKS_MAX: usize = 4096;
 
-/// When a step was done, for entries up to an index.
+/// The completion times of one step. Each mark covers the entries up to its index.
 #[derive(Default)]
 struct Marks {
     marks: VecDeque<(u64, Instant)>,
-    /// The last index that was forgotten.
+    /// The highest index whose mark has been discarded.
     forgotten: Option<u64>,
 }
 
@@ -33,7 +33,7 @@ impl Marks {
         self.marks.push_back((upto, at));
     }
 
-    /// When the step was done for this entry, and the last one for which it was done at the same time.
+    /// Returns the mark that covers `index`: the last index of its batch, and when the batch completed the step.
     fn of(&self, index: u64) -> Option<(u64, Instant)> {
         if self.forgotten.is_some_and(|gone| index <= gone) {
             return None;
@@ -64,30 +64,30 @@ struct Inner {
     followers: BTreeMap<ReplicaId, Follower>,
 }
 
-/// A log's steps. Cloning it gives another handle.
+/// The timestamps of a log's replication steps. Clones share the same state.
 #[derive(Clone, Default)]
 pub struct Timeline(Arc<Mutex<Inner>>);
 
-/// When an entry took its steps.
+/// The times at which an entry completed each step.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Times {
-    /// It was in the log, and on its way to the disks.
+    /// When the entry was appended to the log, before it was persisted.
     pub logged: Instant,
-    /// Enough replicas had it on their disks.
+    /// When a quorum had persisted the entry.
     pub committed: Instant,
-    /// It was applied, and its outcome known.
+    /// When the entry was applied and its outcome was known.
     pub applied: Instant,
-    /// The last entry with the same times.
+    /// The index of the last entry with the same times.
     pub upto: u64,
 }
 
 impl Timeline {
-    /// Entries up to this one are in the log, and on their way to the disks.
+    /// Records that the entries up to `upto` have been appended, but not yet persisted.
     pub fn logged(&self, upto: u64) {
         self.0.lock().logged.add(upto, rt::now());
     }
 
-    /// The entries after this one are replaced.
+    /// Records that the entries after `last` have been truncated.
     pub fn truncated(&self, last: Option<u64>) {
         let mut inner = self.0.lock();
         let inner = &mut *inner;
@@ -100,17 +100,17 @@ impl Timeline {
         }
     }
 
-    /// Entries up to this one are on this replica's disk.
+    /// Records that this replica has persisted the entries up to `upto`.
     pub fn durable(&self, upto: u64) {
         self.0.lock().durable.add(upto, rt::now());
     }
 
-    /// Entries up to this one are committed.
+    /// Records that the entries up to `upto` are committed.
     pub fn committed(&self, upto: u64) {
         self.0.lock().committed.add(upto, rt::now());
     }
 
-    /// Entries up to this one are applied.
+    /// Records that the entries up to `upto` are applied.
     pub fn applied(&self, upto: u64) {
         let mut inner = self.0.lock();
         inner.applied.add(upto, rt::now());
@@ -127,7 +127,8 @@ impl Timeline {
         all.for_each(|marks| marks.forget(gone));
     }
 
-    /// A follower has entries up to this one on its disk, and said so at `at`. `took`: how long that took if there were new ones.
+    /// Records that a follower acknowledged, at time `at`, that it has persisted the entries up to `upto`. `elapsed` is
+    /// the latency of the request, if it contained entries.
     pub fn acknowledged(&self, by: ReplicaId, upto: u64, at: Instant, took: Option<Duration>) {
         let mut inner = self.0.lock();
         let follower = inner.followers.entry(by).or_default();
@@ -137,7 +138,7 @@ impl Timeline {
         }
     }
 
-    /// The steps of an entry that is applied; `None`: not all are known.
+    /// Returns the times of an applied entry, or `None` if any of them is unknown.
     pub fn times(&self, index: u64) -> Option<Times> {
         let inner = self.0.lock();
         let (logged, committed) = (inner.logged.of(index)?, inner.committed.of(index)?);
@@ -150,7 +151,8 @@ impl Timeline {
         })
     }
 
-    /// The replicas that had an entry on their disks by `until`, the quickest first, and when. `own` is this one.
+    /// Returns the replicas that had persisted the entry at `index` by `until`, with their times, fastest first. `own`
+    /// is the local replica.
     pub fn disks(&self, own: ReplicaId, index: u64, until: Instant) -> Vec<(ReplicaId, Instant)> {
         let inner = self.0.lock();
         let followers = inner.followers.iter();
@@ -164,7 +166,7 @@ impl Timeline {
         disks
     }
 
-    /// How long each follower took to have appends on its disk, the way there and back included.
+    /// Returns each follower's append latencies, which include the disk write and the network round trip.
     pub fn appends(&self) -> Vec<(ReplicaId, Counted)> {
         let inner = self.0.lock();
         let followers = inner.followers.iter();
@@ -220,7 +222,7 @@ mod tests {
         assert!(times.logged >= before && times.upto == 6);
     }
 
-    /// A leader that had no quorum, lost its last entries, and leads again.
+    /// A leader without a quorum loses its last entries and is later re-elected.
     #[test]
     fn a_follower_has_an_entry_that_replaces_another_one_when_it_says_so() {
         let timeline = Timeline::default();

@@ -1,8 +1,9 @@
-//! The receiving end of a peer's stream of appends: flow control before raft.
+//! The receiving side of an append stream, which applies flow control before requests reach Raft.
 //!
-//! Requests reach raft in the order of their numbers, or the stream ends. Those that raft has not answered take at most a quarter of the log
-//! ring, and none is passed on while half of the ring waits for the disk, so that raft never waits for room while votes are due. The others
-//! wait here: at most `UNANSWERED_MAX`, since a sender has no more without a response.
+//! Requests must arrive in sequence order, or the stream is closed. Requests in progress in Raft occupy at most a
+//! quarter of the log ring, and none is forwarded while half of the ring is waiting for the disk. Raft therefore never
+//! blocks on ring space when it needs to vote. The remaining requests are queued here. There are at most
+//! `IN_FLIGHT_MAX` of them, because that is the sender's limit.
 
 use crate::messages::raft::AppendRequest;
 use crate::raft::{Append, Raft};
@@ -15,17 +16,18 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use tokio::sync::{Notify, mpsc};
 
-/// An open stream. Dropping it ends the stream after the requests that were taken; the sender ignores their responses.
+/// An open append stream. Dropping it closes the stream once the accepted requests are processed. The sender ignores
+/// their responses.
 pub struct IncomingStream {
     stream: u64,
-    /// Number of the next request.
+    /// The sequence number of the next expected request.
     next: u64,
     requests: mpsc::Sender<Append>,
     /// The last response that was sent, if responses are numbered.
     last: Arc<Mutex<Option<Response>>>,
 }
 
-/// Sizes of the requests that raft has not answered yet.
+/// The sizes of the requests to which Raft has not yet responded.
 #[derive(Default)]
 struct Unanswered {
     sizes: Mutex<VecDeque<usize>>,
@@ -36,7 +38,7 @@ impl Unanswered {
     fn bytes(&self) -> usize {
         self.sizes.lock().iter().sum()
     }
-    /// Waits until they have less than `limit` bytes.
+    /// Waits until fewer than `limit` bytes are in flight.
     async fn below(&self, limit: usize) {
         loop {
             let answered = self.answered.notified();
@@ -51,7 +53,8 @@ impl Unanswered {
 }
 
 impl IncomingStream {
-    /// Opens a stream into the group. `respond` is called once for each request, in order. `numbered`: the sender knows numbered responses.
+    /// Opens a stream to the group. `respond` is called once per request, in order. `numbered` indicates that the
+    /// sender supports numbered responses.
     pub fn open(
         stream: u64,
         raft: &Raft,
@@ -99,20 +102,20 @@ impl IncomingStream {
         open
     }
 
-    /// A stream, and the queue of its requests.
+    /// Creates a stream and the receiver of its request queue.
     fn with_queue(stream: u64) -> (IncomingStream, mpsc::Receiver<Append>) {
         let (requests, queue) = mpsc::channel(UNANSWERED_MAX);
         let open = IncomingStream { stream, next: 0, requests, last: Arc::default() };
         (open, queue)
     }
 
-    /// The stream's id.
+    /// Returns the stream's id.
     pub fn id(&self) -> u64 {
         self.stream
     }
 
-    /// Queues the request with this number. `false`: it is not the next one, the sender has too many without a response, raft cannot take it,
-    /// or the stream has ended.
+    /// Queues a request. Returns `false` if it is out of sequence or invalid, the sender has too many requests in
+    /// flight, or the stream is closed.
     pub fn take(&mut self, sequence: u64, request: AppendRequest) -> bool {
         if sequence != self.next {
             return false;
@@ -121,7 +124,8 @@ impl IncomingStream {
         Append::new(request).is_ok_and(|request| self.requests.try_send(request).is_ok())
     }
 
-    /// The response to `Progress`, from a sender that has sent so many requests: the last one again, or `Pending`. `None`: a request is lost.
+    /// Returns the response to `Progress`: the last response again, or `Pending`. `sent` is the number of requests that
+    /// the sender has sent. Returns `None` if a request was lost.
     pub fn progress(&self, sent: u64) -> Option<Response> {
         let last = || self.last.lock().clone();
         (sent == self.next).then(|| last().unwrap_or(Response::Pending))
@@ -147,9 +151,9 @@ mod tests {
         }
         assert!(queue.try_recv().is_ok());
         let next = UNANSWERED_MAX as u64;
-        assert!(!open.take(next + 1, request()), "a gap");
-        assert!(open.take(next, request()), "one was passed on");
-        assert!(!open.take(next + 1, request()), "none was since");
+        assert!(!open.take(next + 1, request()), "a sequence gap is rejected");
+        assert!(open.take(next, request()), "one request was dequeued");
+        assert!(!open.take(next + 1, request()), "the queue is full again");
     }
 
     /// LIVE-6
@@ -162,6 +166,6 @@ mod tests {
         *open.last.lock() = Some(Response::Numbered { sequence, result });
         let response = open.progress(3);
         assert!(matches!(response, Some(Response::Numbered { sequence: 1, .. })));
-        assert!(open.progress(4).is_none(), "one was lost");
+        assert!(open.progress(4).is_none(), "a request was lost");
     }
 }

@@ -1,4 +1,5 @@
-//! Why this node comes to lead a group: noted while it happens, logged with the leader's first entry.
+//! Tracks why this node became the leader of a group. The cause is recorded during the election and written to the
+//! leader's first entry.
 
 use crate::rt;
 use mareedb_ipc::wire::NodeId;
@@ -6,10 +7,10 @@ use mareedb_ipc::wire::lasting::command::Cause;
 use parking_lot::Mutex;
 use std::time::{Duration, Instant};
 
-/// A campaign's cause holds for an election that is won within this time.
+/// How long a campaign's cause remains valid for an election that this node then wins.
 const CAMPAIGN_VALID: Duration = Duration::from_secs(3);
 
-/// What this node knows of the previous leader and of its own last campaign.
+/// The previous leader and this node's last campaign, from which the election cause is derived.
 #[derive(Default)]
 pub struct ElectionCause(Mutex<State>);
 
@@ -20,17 +21,17 @@ struct State {
 }
 
 impl ElectionCause {
-    /// Notes that another node leads.
+    /// Records that another node is the leader.
     pub fn set_leader(&self, leader: NodeId) {
         self.0.lock().leader = Some(leader);
     }
 
-    /// Notes why this node is about to campaign.
+    /// Records why this node is about to campaign.
     pub fn set_campaign(&self, cause: Cause) {
         self.0.lock().campaign = Some((cause, rt::now()));
     }
 
-    /// Why this node leads, if it does so now.
+    /// Returns the election cause, assuming that this node has just become the leader.
     pub fn cause(&self) -> Cause {
         let state = self.0.lock();
         match state.campaign {
@@ -39,7 +40,7 @@ impl ElectionCause {
         }
     }
 
-    /// The cause is logged, and explains no later election.
+    /// Clears the campaign once its cause is in the log, so that it is not attributed to a later election.
     pub fn clear_campaign(&self) {
         self.0.lock().campaign = None;
     }
@@ -56,7 +57,7 @@ mod tests {
         election_cause.set_leader(NodeId(2));
         election_cause.set_campaign(Cause::HandOver(NodeId(2)));
         assert_eq!(election_cause.cause(), Cause::HandOver(NodeId(2)));
-        assert_eq!(election_cause.cause(), Cause::HandOver(NodeId(2)), "until it is logged");
+        assert_eq!(election_cause.cause(), Cause::HandOver(NodeId(2)), "the cause is retained until it is logged");
         election_cause.clear_campaign();
         assert_eq!(election_cause.cause(), Cause::Silence(NodeId(2)));
     }

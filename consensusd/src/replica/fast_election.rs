@@ -1,13 +1,14 @@
-//! Fast elections: when the leader's node refuses connections, its followers do not wait for its lease to end.
+//! Fast elections, in which followers do not wait for the leader's lease to expire if its node refuses connections.
 //!
-//! A supervisor keeps the node's ports open when its daemons die, so that a *refused* connection is strong evidence that the whole node is
-//! gone. A follower whose connection to the leader's node is refused polls the other voters, which changes no term. Each confirms only if
-//! that replica is still its leader in that term, and its own connection was refused, too, since the node's last frame. With a quorum, only
-//! the confirmer with the longest log, then the smallest name, campaigns, and asks for votes that ignore the lease; a voter without evidence
-//! of its own keeps to the lease.
+//! The supervisor keeps a node's ports open when its daemons die, so a *refused* connection is strong evidence that the
+//! whole node is down. A follower whose connection to the leader's node is refused polls the other voters, without
+//! changing any term. A voter confirms only if it still has the same leader in the same term, and its own connection
+//! has also been refused since that node's last frame. Once a quorum confirms, only the confirming voter with the most
+//! up-to-date log campaigns, with ties broken by fitness to lead and then by the smallest name. It requests votes that
+//! ignore the lease, but a voter without its own evidence still honours the lease.
 //!
-//! No safety rule rests on any of this: votes are counted as in any election (RAFT-1), and reads never rest on a lease (RAFT-4). Wrong
-//! evidence causes an unnecessary election at worst.
+//! Safety does not depend on this mechanism: votes are counted as in any election (RAFT-1), and reads never rely on a
+//! lease (RAFT-4). At worst, false evidence causes an unnecessary election.
 
 use super::{Candidacy, Replica};
 use crate::raft::State;
@@ -24,20 +25,20 @@ use std::time::Duration;
 
 /// How long a poll waits for a voter.
 const POLL_TIMEOUT: Duration = Duration::from_millis(200);
-/// Pause between two polls: the other followers get their refusals some milliseconds sooner or later.
+/// The delay between polls. The followers' connections are refused a few milliseconds apart.
 const POLL_PAUSE: Duration = Duration::from_millis(15);
-/// Polls, after which the ordinary timeouts decide.
+/// The number of polls before falling back to the normal election timeout.
 const POLLS_MAX: usize = 20;
 
-/// Lets one fast election of a group run at a time: each refused connection would start one.
+/// Allows only one fast election per group at a time. Otherwise every refused connection would start one.
 #[derive(Default)]
 pub(crate) struct FastElection(Arc<AtomicBool>);
 
-/// Held while a fast election runs.
+/// A guard that is held while a fast election runs.
 pub(crate) struct Running(Arc<AtomicBool>);
 
 impl FastElection {
-    /// `None`: one runs already.
+    /// Acquires the guard, or returns `None` if a fast election is already running.
     fn begin(&self) -> Option<Running> {
         let idle = !self.0.swap(true, Ordering::Relaxed);
         idle.then(|| Running(self.0.clone()))
@@ -49,11 +50,11 @@ impl Drop for Running {
     }
 }
 
-/// The rank of a voter: the longest log wins, then fitness to lead, then the smallest name.
+/// The rank of a voter: the most up-to-date log wins, then fitness to lead, then the smallest name.
 type Claim = (Option<LogPosition>, bool, Reverse<String>);
 
 impl Replica {
-    /// Whether `leader` leads this replica's group in `term`, and its node has refused this node's connection.
+    /// Returns whether `leader` is the group's leader in `term` and its node has refused a connection from this node.
     pub(crate) fn confirms_leader_gone(&self, leader: ReplicaId, term: u64) -> bool {
         let known = self.raft().leadership();
         let members = self.raft().members();
@@ -63,14 +64,14 @@ impl Replica {
             && place.is_some_and(|place| self.rpc().gone_nodes().is_gone(&self.rpc().addresses().of(place)))
     }
 
-    /// This replica's last entry and its node's name, by which it is ranked.
+    /// Returns this replica's last log position and its node's name, which are used to rank it.
     pub(crate) fn claim(&self) -> (Option<LogPosition>, String) {
         let members = self.raft().members();
         let name = members.place(self.id()).map(|place| place.name.clone());
         (self.log().last(), name.unwrap_or_default())
     }
 
-    /// Starts a fast election if the leader's node is the one at `addr`, which has refused a connection.
+    /// Handles a refused connection to `addr` by starting a fast election if that is the leader's address.
     pub fn suspect(&self, addr: &str) {
         let (known, members) = (self.raft().leadership(), self.raft().members());
         let is_at_addr = |leader: &ReplicaId| {
@@ -90,7 +91,7 @@ impl Replica {
         });
     }
 
-    /// Polls the other voters until this replica campaigns, or the ordinary timeouts decide.
+    /// Polls the other voters until this replica campaigns or falls back to the normal election timeout.
     async fn replace_leader(&self, leader: ReplicaId, term: u64) {
         for _ in 0..POLLS_MAX {
             let members = self.raft().members();
@@ -107,15 +108,16 @@ impl Replica {
             let own: Claim = (last, self.candidacy() == Candidacy::Yes, Reverse(name));
             let others = self.poll(&voters, leader, term).await;
             if others.len() + 1 >= quorum && self.confirms_leader_gone(leader, term) {
-                // All who poll see the same claims, so that one campaigns. If two do, or none, the ordinary timeouts decide.
+                // All polling voters see the same ranks, so only one campaigns. If two or none do, the normal election
+                // timeout resolves it.
                 if others.iter().all(|claim| *claim < own) {
-                    tracing::info!(group = %self.group(), %leader, term, "the leader's node is gone: campaigning");
+                    tracing::info!(group = %self.group(), %leader, term, "the leader's node is down: starting an election");
                     if let Some(place) = members.place(leader) {
                         self.election_cause().set_campaign(Cause::Refused(place.node));
                     }
                     self.rpc().gone_nodes().start_election(self.group());
                     if let Err(error) = self.raft().campaign().await {
-                        tracing::warn!(%error, "campaign");
+                        tracing::warn!(%error, "failed to start an election");
                     }
                     return;
                 }

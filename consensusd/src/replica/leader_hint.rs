@@ -1,47 +1,49 @@
-//! The leader hint: who leads, by the appends that have come, before raft names that leader.
+//! Infers the leader from received appends before Raft reports it.
 //!
-//! raft names a new leader once this follower's vote for it is durable, which a stalled disk prevents. Showing a leader and sending it
-//! requests needs no vote: an append of a term comes from the leader of that term (RAFT-1).
+//! Raft reports a new leader only once this follower's vote for it is durable, which a stalled disk prevents.
+//! Displaying the leader and forwarding requests to it do not require a vote, because only the leader of a term sends
+//! appends in that term (RAFT-1).
 
 use crate::rt;
 use mareedb_ipc::wire::ReplicaId;
 use std::time::{Duration, Instant};
 
-/// The newest leader that sent an append, and when its last one came.
+/// The most recent leader that sent an append, and when its last append arrived.
 pub struct LeaderHint {
     received: Instant,
-    /// When its last part of a snapshot came. A replica gets no appends meanwhile.
+    /// When the leader's last snapshot chunk arrived. A replica receives no appends during a snapshot transfer.
     part_received: Option<Instant>,
-    /// Its term, and who it is.
+    /// The leader's term and id.
     leader: Option<(u64, ReplicaId)>,
     has_had_append: bool,
 }
 
 impl LeaderHint {
-    /// No append has come; silence is counted from now on.
+    /// Creates a hint without a leader. Silence is measured from now.
     pub fn none() -> LeaderHint {
         LeaderHint { received: rt::now(), part_received: None, leader: None, has_had_append: false }
     }
 
-    /// Notes a part of a snapshot, which names no term. It does not keep this replica from electing another leader.
+    /// Records a snapshot chunk. Chunks carry no term and do not prevent this replica from electing another leader.
     pub fn part_received(&mut self, from: ReplicaId) {
         if self.leader.is_some_and(|(_, leader)| leader == from) {
             self.part_received = Some(rt::now());
         }
     }
 
-    /// Notes an append of the leader of a term. One of a deposed leader, which does not know of its successor yet, is ignored.
+    /// Records an append from the leader of `term`. An append from a deposed leader that is not yet aware of its
+    /// successor does not update the hint.
     pub fn append_received(&mut self, term: u64, from: ReplicaId) {
         self.has_had_append = true;
         self.heard(term, from);
     }
 
-    /// Whether any append has come since the replica started.
+    /// Returns whether any append has arrived since the replica started.
     pub fn has_had_append(&self) -> bool {
         self.has_had_append
     }
 
-    /// Notes an append, or the report of a partition's leader, which stands for a heartbeat.
+    /// Records contact from a leader: an append, or a partition report, which counts as a heartbeat.
     pub fn heard(&mut self, term: u64, from: ReplicaId) {
         if self.leader.is_none_or(|(known, _)| known <= term) {
             self.received = rt::now();
@@ -52,25 +54,27 @@ impl LeaderHint {
         }
     }
 
-    /// Whether a leader other than this replica was heard within `lease`.
+    /// Returns whether a leader other than `replica` has been in contact within `lease`.
     pub fn is_led_by_other(&self, replica: ReplicaId, lease: Duration) -> bool {
         self.leader.is_some_and(|(_, leader)| leader != replica) && self.silence() < lease
     }
 
-    /// The time since that leader was last heard.
+    /// Returns the time since the last contact from the leader.
     pub fn silence(&self) -> Duration {
         rt::now().saturating_duration_since(self.received)
     }
 
-    /// Whether a leader's appends or parts of a snapshot have come within `patience`.
+    /// Returns whether an append or a snapshot chunk from a leader has arrived within `timeout`.
     pub fn is_heard(&self, patience: Duration) -> bool {
         let last = self.part_received.max(Some(self.received));
         let is_recent = last.is_some_and(|at| rt::now().saturating_duration_since(at) < patience);
         self.leader.is_some() && is_recent
     }
 
-    /// The latest leader and its term: raft's (`leader`, `term`), or the hint if that is newer. A hint that is older than `patience` names
-    /// nobody: that leader may be gone, and raft's was deposed by it.
+    /// Returns the latest leader and its term: Raft's `leader` and `term`, or the hint if it is newer.
+    ///
+    /// A hint older than `timeout` yields no leader, because the hinted leader may be down and has deposed the one that
+    /// Raft knows.
     pub fn latest(&self, leader: Option<ReplicaId>, term: u64, patience: Duration) -> (Option<ReplicaId>, u64) {
         match self.leader {
             Some((hinted, from)) if term < hinted || term == hinted && leader.is_none() => {
@@ -90,12 +94,12 @@ mod tests {
     #[test]
     fn a_hint_of_a_later_term_or_of_a_leader_that_raft_does_not_name_yet_counts() {
         let mut hint = LeaderHint::none();
-        assert!(!hint.is_heard(PATIENCE), "nothing has come");
+        assert!(!hint.is_heard(PATIENCE), "no append has arrived");
         assert_eq!(hint.latest(Some(ReplicaId(1)), 2, PATIENCE), (Some(ReplicaId(1)), 2));
         hint.append_received(3, ReplicaId(7));
         assert_eq!(hint.latest(Some(ReplicaId(1)), 2, PATIENCE), (Some(ReplicaId(7)), 3));
         assert_eq!(hint.latest(None, 3, PATIENCE), (Some(ReplicaId(7)), 3));
-        // What raft knows of the same term or a later one stands.
+        // Raft's view of the same or a later term takes precedence.
         assert_eq!(hint.latest(Some(ReplicaId(7)), 3, PATIENCE), (Some(ReplicaId(7)), 3));
         assert_eq!(hint.latest(None, 4, PATIENCE), (None, 4));
     }
@@ -122,7 +126,7 @@ mod tests {
         assert_eq!(hint.latest(Some(ReplicaId(5)), 2, PATIENCE), (Some(ReplicaId(7)), 3));
     }
 
-    /// A replica that gets its first copy of the data knows whom to ask.
+    /// A replica that is receiving its initial snapshot still knows where to forward requests.
     #[test]
     fn parts_of_a_snapshot_keep_the_hint_fresh_and_not_the_leader() {
         let mut hint = LeaderHint::none();

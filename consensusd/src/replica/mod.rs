@@ -1,4 +1,5 @@
-//! This node's replica of a group, with its proposals and read indexes; `requests` handles peers' requests.
+//! The local replica of a Raft group, including its proposals and read indexes. Requests from peers are handled in
+//! `requests`.
 
 pub mod append_stream;
 pub mod election_cause;
@@ -40,10 +41,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use tokio::sync::Semaphore;
 
-/// In a new cluster the founder has so many of the longest election timeouts to become the first leader: it may be the last to start.
+/// How long the founder of a new cluster has to become the first leader, as a multiple of the maximum election timeout.
+/// The founder may be the last node to start.
 const FOUNDER_TIMEOUTS: u32 = 2;
 
-/// A running replica. Cloning it gives another handle.
+/// A handle to a running replica. Clones refer to the same replica.
 #[derive(Clone)]
 pub struct Replica(Arc<Shared>);
 
@@ -59,61 +61,63 @@ struct Shared {
     proposals: Proposals,
     reads: Reads,
     streams: Mutex<BTreeMap<ReplicaId, IncomingStream>>,
-    /// Held while the first part of a snapshot is taken, and while a whole one is installed.
+    /// Held while the first chunk of a snapshot is written and while a complete snapshot is installed.
     installing: tokio::sync::Mutex<()>,
-    /// The last term of which a task watches the transfers of leadership.
+    /// The latest term for which a task is monitoring leadership transfers.
     watched_term: AtomicU64,
-    /// Permits for peers' requests that wait for raft.
+    /// Limits the number of peer requests that are waiting for Raft.
     request_permits: Arc<Semaphore>,
     election_cause: Arc<ElectionCause>,
     fast_election: FastElection,
     candidacy: Mutex<Candidacy>,
-    /// Whether it leaves the first election to the founder.
+    /// Whether this replica is leaving the first election to the founder.
     awaits_founder: AtomicBool,
     intake: Mutex<Intake>,
     leader_hint: Mutex<LeaderHint>,
-    /// What storaged had applied when the replica started.
+    /// The last entry that storaged had applied when the replica started.
     recovered_applied: Option<LogPosition>,
 }
 
 /// Whether a replica campaigns when its group has no leader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Candidacy {
-    /// It does.
+    /// The replica campaigns normally.
     Yes,
-    /// Only in a fast election, and if its log is longer than all others'.
+    /// The replica campaigns only in a fast election, and only if its log is more up to date than all others.
     LastResort,
-    /// It does not.
+    /// The replica never campaigns.
     No,
 }
 
-/// What a replica takes from its leader. Only one in quarantine refuses something; heartbeats it always takes.
+/// Controls which data a replica accepts from its leader. Only a quarantined replica rejects any, and heartbeats are
+/// always accepted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Intake {
-    /// Whether it takes entries: not while its log is full.
+    /// Whether entries are accepted. This is `false` while the log is full.
     pub entries: bool,
-    /// Whose snapshots it takes.
+    /// The sources from which snapshots are accepted.
     pub snapshots: Snapshots,
 }
 
-/// Whose snapshots a replica takes.
+/// The sources from which a replica accepts snapshots.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Snapshots {
-    /// Those of any leader.
+    /// Any leader.
     All,
-    /// Those of the source that an operator has named.
+    /// Only the source that an operator has specified.
     Of(ReplicaId),
-    /// Its state may not be replaced now.
+    /// No source. The replica's state must not be replaced at present.
     None,
 }
 
 impl Intake {
-    /// Of a replica that is not in quarantine.
+    /// The policy of a replica that is not quarantined.
     pub const ALL: Intake = Intake { entries: true, snapshots: Snapshots::All };
 }
 
 impl Replica {
-    /// `rules`: the settings of this node, which it logs when it leads.
+    /// Wraps a started replica. `rules` are this node's settings, which it writes to the log when it becomes the
+    /// leader.
     pub fn new(
         started: Started,
         replies: Arc<GatewayReplies>,
@@ -170,76 +174,78 @@ impl Replica {
         }
     }
 
-    /// The group's raft instance.
+    /// Returns the group's Raft instance.
     pub fn raft(&self) -> &Raft {
         &self.0.raft
     }
-    /// A snapshot of raft's state.
+    /// Returns the current Raft status.
     pub fn status(&self) -> Status {
         self.0.raft.status()
     }
-    /// Id of the group.
+    /// Returns the group's id.
     pub fn group(&self) -> GroupId {
         self.0.route.group
     }
-    /// The group's key range.
+    /// Returns the group's key range.
     pub fn range(&self) -> &KeyRange {
         &self.0.range
     }
-    /// Id of this replica.
+    /// Returns this replica's id.
     pub fn id(&self) -> ReplicaId {
         self.0.route.to
     }
-    /// The replica's log.
+    /// Returns the replica's log.
     pub fn log(&self) -> &LogStore {
         &self.0.log
     }
-    /// Members that catch up, for which the log is kept.
+    /// Returns the members that are catching up, for which the log is retained.
     pub fn catching_up(&self) -> &CatchingUp {
         &self.0.catching_up
     }
 
-    /// Sets whether this replica campaigns from now on.
+    /// Sets whether this replica may campaign.
     pub fn set_candidacy(&self, candidacy: Candidacy) {
         *self.0.candidacy.lock() = candidacy;
         self.0.raft.allow_campaigns(candidacy == Candidacy::Yes && !self.0.awaits_founder.load(Ordering::Relaxed));
     }
-    /// Changes what this replica takes from its leader from now on.
+    /// Updates which data this replica accepts from its leader.
     pub fn change_intake(&self, change: impl FnOnce(&mut Intake)) {
         change(&mut self.0.intake.lock());
     }
-    /// The queue of proposals.
+    /// Returns the proposal queue.
     pub(crate) fn proposals(&self) -> &Proposals {
         &self.0.proposals
     }
-    /// Whether the caller has to watch the transfers of this term: nobody does so far.
+    /// Claims the monitoring of leadership transfers in `term`. Returns `true` if no task is monitoring them yet, in
+    /// which case the caller must.
     pub(crate) fn watch_transfer(&self, term: u64) -> bool {
         self.0.watched_term.swap(term, Ordering::Relaxed) != term
     }
-    /// Whether this replica campaigns when its group has no leader.
+    /// Returns whether this replica campaigns when its group has no leader.
     pub fn candidacy(&self) -> Candidacy {
         *self.0.candidacy.lock()
     }
-    /// Notes that a leader has reported this partition.
+    /// Records a report from this partition's leader.
     pub fn leader_reported(&self, term: u64, leader: ReplicaId) {
         self.0.leader_hint.lock().heard(term, leader);
     }
-    /// Whether a leader has sent it anything since it started.
+    /// Returns whether this replica has received an append since it started.
     pub fn has_had_append(&self) -> bool {
         self.0.leader_hint.lock().has_had_append()
     }
-    /// Milliseconds since the leader's last append, heartbeat or report.
+    /// Returns the milliseconds since the leader's last append, heartbeat or report.
     pub fn leader_silence_ms(&self) -> u128 {
         self.0.leader_hint.lock().silence().as_millis()
     }
 
-    /// Whether this replica leads, or gets what the leader sends.
+    /// Returns whether this replica is the leader or has recently received a message from the leader.
     pub fn is_in_touch(&self) -> bool {
         let (_, patience) = self.0.raft.election_timeout();
         self.0.raft.leading_term().is_some() || self.0.leader_hint.lock().is_heard(patience)
     }
 
-    /// The last entry that storaged is known to have applied. A restarted storaged has to apply up to there again.
+    /// Returns the last entry that storaged is known to have applied. A restarted storaged must reapply up to this
+    /// entry.
     pub fn applied(&self) -> Option<LogPosition> {
         let by_raft = self.status().applied;
         if failpoint(Failpoint::StartedShown) {
@@ -248,58 +254,61 @@ impl Replica {
         by_raft.max(self.0.recovered_applied)
     }
 
-    /// RPC to peers.
+    /// Returns the peer RPC client.
     pub fn rpc(&self) -> &Arc<PeerRpc> {
         &self.0.rpc
     }
-    /// Cluster, group, and this replica as `to`.
+    /// Returns the route that identifies the cluster, the group and, as `to`, this replica.
     pub fn route(&self) -> Route {
         self.0.route
     }
 
-    /// The leader and its term, by raft or by the leader hint if that is newer. For showing it and for sending it requests.
+    /// Returns the leader and its term according to Raft, or to the leader hint if that is newer. Intended for display
+    /// and request forwarding.
     pub fn latest_leader(&self, known: &Leadership) -> (Option<ReplicaId>, u64) {
         let (_, patience) = self.0.raft.election_timeout();
         let hint = self.0.leader_hint.lock();
         hint.latest(known.leader, known.term, patience)
     }
 
-    /// The node that leads by raft's state; `None`: no leader is known.
+    /// Returns the leader's node according to Raft, or `None` if no leader is known.
     pub fn leader_node(&self) -> Option<NodeId> {
         self.0.raft.leader_node()
     }
 
-    /// Starts to write this node's first entry as leader, if its term lacks it. To be called again and again.
+    /// Starts writing this leader's first entry if the current term does not have one yet. Must be called periodically.
     pub fn ensure_first_entry(&self) {
         if !self.0.proposals.lacks_first_entry() {
             return;
         }
         let replica = self.clone();
         rt::spawn(async move {
-            // If it fails, the next call tries again.
+            // On failure, the next call retries.
             let _ = replica.0.proposals.write_first_entry().await;
         });
     }
 
-    /// Why this replica comes to lead.
+    /// Returns the tracker that records why this replica became the leader.
     pub fn election_cause(&self) -> &ElectionCause {
         &self.0.election_cause
     }
 
-    /// The guard that lets one fast election run at a time.
+    /// Returns the lock that allows only one fast election at a time.
     pub(crate) fn fast_election(&self) -> &FastElection {
         &self.0.fast_election
     }
 
-    /// The index that has to be applied here so that nothing is missing that any leader has committed by now.
+    /// Returns a read index. Once it is applied, the local state includes everything that any leader has committed so
+    /// far.
     ///
     /// # Errors
-    /// This replica does not lead, or no majority answers.
+    /// Returns an error if this replica is not the leader or no majority responds.
     pub async fn confirmed_index(&self) -> Result<u64, ConsensusError> {
         self.0.reads.index().await
     }
 
-    /// Campaigns in a new group as soon as a majority has started: their election timeouts would keep its keys waiting.
+    /// Campaigns in a new group as soon as a majority has started, so that its keys are not unavailable for an election
+    /// timeout.
     pub fn campaign_first(&self) {
         let me = self.clone();
         rt::spawn(async move {
@@ -308,15 +317,15 @@ impl Replica {
                 && me.raft().leadership().term == 0
                 && let Err(error) = me.raft().campaign().await
             {
-                tracing::warn!(%error, "campaign");
+                tracing::warn!(%error, "failed to start an election");
             }
         });
     }
 
-    /// Shuts the replica down: calls that wait are refused, and its run writes nothing more to the log lane.
+    /// Shuts down the replica. Pending calls are rejected, and this run writes nothing more to the log channel.
     ///
-    /// This waits for raft's core, which appends. The task of its state machine lives on, but its storage session ends, and with it the requests
-    /// of that task and those for snapshots of peers.
+    /// Waits for the Raft core, which performs the appends. The state machine task keeps running, but closing the
+    /// storage session cancels its requests and those that install snapshots from peers.
     pub async fn shut_down(&self) {
         self.0.streams.lock().clear();
         self.0.proposals.end();
@@ -346,7 +355,7 @@ impl Group for Replica {
     }
 
     fn apply_again(&self) {
-        // LIVE-4: also an entry whose answer has come just before the restart.
+        // LIVE-4: include an entry whose apply response arrived just before the restart.
         let Some(upto) = self.applied().max(self.0.storage_session.applying()) else {
             return;
         };
@@ -361,7 +370,7 @@ impl Group for Replica {
 mod tests {
     use crate::testing::{END, Follower};
 
-    /// LIVE-4: raft's state names no applied entry yet.
+    /// LIVE-4: right after the start, the Raft status does not yet report an applied entry.
     #[tokio::test]
     async fn what_storaged_had_applied_is_known_from_the_start() {
         let follower = Follower::start().await;

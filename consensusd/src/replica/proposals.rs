@@ -1,8 +1,9 @@
-//! Flow control for proposals: batches commands, stamps them, and hands them to raft.
+//! Flow control for proposals: batches commands, stamps them and submits them to Raft.
 //!
-//! All that wait are proposed at once, in order. Commands in flight, from here to their outcomes, are bounded by a quarter of the log ring,
-//! and none is proposed while half of the ring waits for the disk: raft would wait for room in the ring, and meanwhile neither vote nor send
-//! heartbeats. Others wait here, up to as much again; beyond that the reply is `Overloaded`.
+//! All queued commands are proposed together, in order. Commands in flight, from submission to outcome, are limited to
+//! a quarter of the log ring, and none is proposed while half of the ring is waiting for the disk. Otherwise Raft would
+//! block on ring space and could neither vote nor send heartbeats. Up to another quarter of the ring's size is queued
+//! here, and further commands are rejected with `Overloaded`.
 
 use super::election_cause::ElectionCause;
 use super::write_trace::{Slowest, StepsFinder};
@@ -27,13 +28,13 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-/// Attempts before the commands that wait for a leader's first entry are refused.
+/// The number of attempts to write a leader's first entry before the commands waiting for it are rejected.
 const FIRST_ENTRY_TRIES: u32 = 10;
 const FIRST_ENTRY_PAUSE: Duration = Duration::from_millis(1);
 /// In-flight bytes are counted in units of this size.
 const UNIT: usize = 64;
 
-/// The queue of a group's proposals. Cloning it gives another handle.
+/// A group's proposal queue. Clones share the same queue.
 #[derive(Clone)]
 pub struct Proposals(Arc<Shared>);
 
@@ -46,12 +47,12 @@ struct Shared {
     first_entry: FirstEntry,
     /// The last term in which this node's first entry as leader was applied.
     first_entry_term: tokio::sync::Mutex<u64>,
-    /// Up to when this leader has logged the time that passes.
+    /// The instant up to which this leader has recorded elapsed time in the log.
     logged_until: Mutex<Instant>,
     in_flight: Arc<Semaphore>,
     units_max: usize,
     queue: Mutex<Queue>,
-    /// For whose limit commands wait, as it was last logged.
+    /// The unreported limit that the last warning was about. Used to suppress repeated warnings.
     warned_of: Mutex<Option<By>>,
     slowest: Arc<Slowest>,
 }
@@ -60,9 +61,9 @@ struct Shared {
 pub struct FirstEntry {
     /// This node.
     pub node: NodeId,
-    /// Its settings.
+    /// This node's settings.
     pub rules: Rules,
-    /// Why this node leads.
+    /// The reason this node became the leader.
     pub election_cause: Arc<ElectionCause>,
 }
 
@@ -74,7 +75,7 @@ struct Queue {
 }
 
 impl Shared {
-    /// `None`: a command of so many bytes is within the limit.
+    /// Returns the error for a command of `bytes` bytes, or `None` if it is within the limit.
     fn refusal(&self, largest: &Largest, bytes: usize) -> Option<ConsensusError> {
         let why = largest.refusal(bytes)?;
         if !matches!(largest.by, By::Unreported(_)) {
@@ -84,22 +85,22 @@ impl Shared {
         if let Some(why) = reported.refusal(bytes) {
             return Some(ConsensusError::TooLarge(why));
         }
-        // That member may be starting, and report its limit in a moment. Until then gatewayd sends the command again and again.
+        // The member may be starting and about to report its limit. Until then, gatewayd keeps retrying the command.
         let before = self.warned_of.lock().replace(largest.by.clone());
         if before.as_ref() != Some(&largest.by) {
-            tracing::warn!(%why, "a command waits");
+            tracing::warn!(%why, "a command is waiting for a member to report its size limit");
         }
         Some(ConsensusError::NotReady)
     }
 }
 
-/// The cost of a command in flight, what its entry adds included.
+/// Returns the cost of an in-flight command in units, including the entry overhead.
 fn units(command: &Bytes) -> usize {
     command.len() / UNIT + 2
 }
 
 impl Proposals {
-    /// An empty queue before this group's log.
+    /// Creates an empty proposal queue for a group.
     pub fn new(
         raft: Raft,
         link: Arc<LogLink>,
@@ -127,7 +128,7 @@ impl Proposals {
         }))
     }
 
-    /// Queues the commands of one wake-up. Each call gets one reply.
+    /// Queues the commands received in one wake-up. Each call gets exactly one reply.
     pub fn add(&self, proposals: Vec<Proposal>) {
         let me = &self.0;
         let mut refused: Vec<(Call, ConsensusError)> = Vec::new();
@@ -155,7 +156,7 @@ impl Proposals {
         }
     }
 
-    /// Refuses all that wait, when the group ends.
+    /// Rejects all queued proposals. Called when the group stops.
     pub fn end(&self) {
         let waiting = std::mem::take(&mut self.0.queue.lock().waiting);
         self.refuse(waiting, &ConsensusError::NotReady);
@@ -167,10 +168,13 @@ impl Proposals {
         }
     }
 
-    /// Writes this node's first entry as leader, if its term lacks it: why it leads, and its settings, on which outcomes depend from here on
-    /// (DET-1). Nothing else is proposed before that entry is applied. `false`: this node does not lead, or raft does not let it write.
+    /// Writes this leader's first entry if the current term does not have one yet. Returns `false` if this node is not
+    /// the leader or Raft does not accept the write.
     ///
-    /// Cancellation: a proposed entry stays proposed, and the next call proposes another one.
+    /// The entry records the election cause and this node's settings, on which subsequent outcomes depend (DET-1).
+    /// Nothing else is proposed until it is applied.
+    ///
+    /// If this future is cancelled, an entry that was already proposed remains, and the next call proposes another.
     pub async fn write_first_entry(&self) -> bool {
         let me = &self.0;
         let mut written = me.first_entry_term.lock().await;
@@ -186,20 +190,21 @@ impl Proposals {
             rules: me.first_entry.rules.clone(),
         });
         for _ in 0..FIRST_ENTRY_TRIES {
-            // Time that passed before this term is not logged by this leader.
+            // This leader does not log time that elapsed before its term.
             let from = rt::now();
             let stamped = Stamp::at(me.clock.revision()).on(&command);
             match me.raft.propose(stamped).await {
                 Ok(()) => {
                     *me.logged_until.lock() = from;
                     *written = term;
-                    tracing::info!(term, cause = ?me.first_entry.election_cause.cause(), "this node leads");
+                    tracing::info!(term, cause = ?me.first_entry.election_cause.cause(), "this node became the leader");
                     me.first_entry.election_cause.clear_campaign();
                     return true;
                 }
-                // This node leads no longer, or may not write yet: raft names a restored leader before that.
+                // This node is no longer the leader or cannot write yet. Raft reports a restored leader before it can
+                // write.
                 Err(refused) => {
-                    tracing::debug!(term, %refused, "a leader's first entry");
+                    tracing::debug!(term, %refused, "failed to write the leader's first entry");
                     rt::sleep(FIRST_ENTRY_PAUSE).await;
                 }
             }
@@ -210,10 +215,10 @@ impl Proposals {
         false
     }
 
-    /// Writes to this group for this node itself. Returns whether the comparisons held.
+    /// Executes a transaction in this group on the node's own behalf. Returns whether its comparisons succeeded.
     ///
     /// # Errors
-    /// This node does not lead, the write was refused, or its outcome is unknown.
+    /// Returns an error if this node is not the leader, the write was rejected, or its outcome is unknown.
     pub async fn write(&self, txn: Txn) -> Result<bool, ConsensusError> {
         let session = RandomId::draw();
         let node = self.0.first_entry.node;
@@ -230,26 +235,26 @@ impl Proposals {
         }
     }
 
-    /// Logs a level, from which on entries may need it.
+    /// Appends an entry that raises the format level. Subsequent entries may require that level.
     ///
     /// # Errors
-    /// As [`Proposals::write`].
+    /// See [`Proposals::write`].
     pub async fn raise(&self, level: u32) -> Result<(), ConsensusError> {
         self.carry_out(&Command::Raise { level }).await.map(drop)
     }
 
-    /// Logs a seal.
+    /// Appends a seal entry.
     ///
     /// # Errors
-    /// As [`Proposals::write`].
+    /// See [`Proposals::write`].
     pub async fn seal(&self) -> Result<(), ConsensusError> {
         self.carry_out(&Command::Seal).await.map(drop)
     }
 
-    /// Logs a command, and waits until it is applied.
+    /// Proposes a command and waits until it is applied.
     ///
     /// # Errors
-    /// As [`Proposals::write`].
+    /// See [`Proposals::write`].
     pub async fn carry_out(&self, command: &Command) -> Result<Outcome, ConsensusError> {
         let now = rt::now();
         if !self.write_first_entry().await {
@@ -264,12 +269,13 @@ impl Proposals {
         decode(&outcome).map_err(|_| ConsensusError::Uncertain)
     }
 
-    /// Logs an entry that only moves the clock, without waiting for it: see [`Raft::transfer_to`]. It also logs the time since the last
-    /// entry, which would be lost with this leader (LEASE-2).
+    /// Proposes an entry that only advances the clock, without waiting for it to be applied (see
+    /// [`Raft::transfer_to`]). The entry also records the time since the previous entry, which a leader change would
+    /// otherwise lose (LEASE-2).
     pub async fn write_tick(&self) {
-        // Read before the check of leadership, so that this node has led up to here.
+        // Read the time before checking leadership, so that this node is known to have been the leader until then.
         let now = rt::now();
-        // The first entry of a term has to come first (DET-1), and does as well.
+        // Nothing may precede the term's first entry (DET-1), which serves the same purpose as a tick.
         let written = self.0.first_entry_term.try_lock();
         if !written.is_ok_and(|written| self.leading_term() == Some(*written)) {
             return;
@@ -277,7 +283,7 @@ impl Proposals {
         let stamp = Stamp { revision: self.0.clock.revision(), elapsed_ms: self.take_elapsed_ms(now) };
         let tick = stamp.on(&encode_command(&Command::Tick));
         if let Err(fatal) = self.0.raft.propose_all(std::iter::once(tick)).await {
-            tracing::debug!(%fatal, "a tick");
+            tracing::debug!(%fatal, "failed to propose a tick");
         }
     }
 
@@ -285,7 +291,8 @@ impl Proposals {
         self.0.raft.leading_term()
     }
 
-    /// Whether this node leads in a term that lacks its first entry, and no task is writing one. A hint only: both may change at once.
+    /// Returns whether this node is the leader, its term has no first entry, and no task is writing one. This is only a
+    /// hint, because the state can change at any time.
     pub fn lacks_first_entry(&self) -> bool {
         let written = self.0.first_entry_term.try_lock();
         written.is_ok_and(|written| self.leading_term().is_some_and(|term| term != *written))
@@ -314,7 +321,8 @@ impl Proposals {
         }
     }
 
-    /// The next batch, of at most half of what may be in flight, so that one is prepared while another is on its way.
+    /// Dequeues the next batch. It uses at most half of the in-flight budget, so that one batch can be prepared while
+    /// another is in flight.
     fn next(&self) -> Option<(Vec<Proposal>, usize)> {
         let mut queue = self.0.queue.lock();
         let mut batch = Vec::new();
@@ -334,7 +342,7 @@ impl Proposals {
 
     async fn propose(&self, batch: Vec<Proposal>, permit: OwnedSemaphorePermit) {
         let me = &self.0;
-        // Read before the check of leadership, so that this node has led up to here.
+        // Read the time before checking leadership, so that this node is known to have been the leader until then.
         let now = rt::now();
         if !me.raft.is_leader() {
             let leader = me.raft.leader_node();
@@ -345,8 +353,8 @@ impl Proposals {
             self.refuse(batch, &ConsensusError::NotLeader { leader: None });
             return;
         }
-        // ONCE-2: the client of a late command may have given it up and written something newer. What is proposed from here on is in the log
-        // before all that comes later.
+        // ONCE-2: the client of an expired command may have given up and written a newer value. Commands that pass this
+        // check are appended before any that arrive later.
         let in_time = |proposal: &Proposal| !proposal.until.is_over() || failpoint(Failpoint::LateProposed);
         let (batch, late): (Vec<Proposal>, Vec<Proposal>) = batch.into_iter().partition(in_time);
         self.refuse(late, &ConsensusError::NotReady);
@@ -370,7 +378,7 @@ impl Proposals {
                 });
             }
             Err(fatal) => {
-                tracing::error!(%fatal, "proposal");
+                tracing::error!(%fatal, "failed to propose commands");
                 for (call, _) in calls {
                     me.replies.proposed(call, Err(ConsensusError::Uncertain));
                 }
@@ -410,7 +418,7 @@ mod tests {
     use mareedb_ipc::{Lane, Outbox, Role};
     use std::collections::BTreeSet;
 
-    /// A member that has not reported its limit may do so in a moment, so that nothing is refused for good because of it.
+    /// A member that has not reported its limit may be about to do so, so it must not cause a permanent rejection.
     #[tokio::test]
     async fn a_command_above_an_assumed_limit_is_not_too_large() {
         let follower = Follower::start().await;
@@ -469,12 +477,12 @@ mod tests {
         assert!(too_large(0, "this node"), "{results:?}");
         assert_eq!(results[1], Err(ConsensusError::NotReady));
         assert!(too_large(2, "'node2'"), "{results:?}");
-        // It passed the limit, and was refused because this node is a follower.
+        // The command passed the size check and was rejected because this node is a follower.
         let not_leader = matches!(results[3], Err(ConsensusError::NotLeader { .. }));
         assert!(not_leader, "{results:?}");
     }
 
-    /// ONCE-1: a command for which raft gives no result may be in the log.
+    /// ONCE-1: a command for which Raft returns no result may still be in the log.
     #[tokio::test]
     async fn each_call_gets_one_reply_and_a_missing_result_is_uncertain() {
         let node = NodeInProcess::small("{}");

@@ -1,5 +1,5 @@
-//! Read indexes for linearizable reads: one round to the voters serves all calls that wait for it (LIN-1), and none rests on a lease or on
-//! responses to appends (RAFT-4).
+//! Read indexes for linearizable reads. One round of requests to the voters serves all calls that were waiting when it
+//! started (LIN-1). Reads never rely on a lease or on responses to appends (RAFT-4).
 
 use crate::gateway_replies::{Call, GatewayReplies};
 use crate::messages::raft::VoteRequest;
@@ -21,38 +21,39 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::Notify;
 
-/// After so long the next round begins although one is under way: where voters are far, a read would wait for two round trips.
+/// The delay after which a new round starts even if another is in flight. Without overlapping rounds, a read would wait
+/// for two round trips to distant voters.
 const OVERLAP: Duration = Duration::from_micros(500);
-/// The most rounds at once.
+/// The maximum number of concurrent rounds.
 const ROUNDS_MAX: usize = 16;
-/// Pause before a voter is asked again that could not be reached.
+/// The delay before retrying an unreachable voter.
 const RETRY_PAUSE: Duration = Duration::from_millis(10);
 
-/// A read index, or why there is none.
+/// A read index or an error.
 type Index = Result<u64, ConsensusError>;
 
-/// Serves the read indexes of a group. Cloning it gives another handle.
+/// Serves a group's read index requests. Clones share the same queue.
 #[derive(Clone)]
 pub struct Reads(Arc<Shared>);
 
 struct Shared {
-    /// Begins a round.
+    /// Starts a round.
     round: Box<dyn Fn() -> BoxFuture<'static, Index> + Send + Sync>,
     replies: Arc<GatewayReplies>,
     queue: Mutex<Queue>,
-    /// Notified of each call that is queued.
+    /// Notified whenever a call is queued.
     queued: Notify,
 }
 
 #[derive(Default)]
 struct Queue {
     waiting: Vec<Call>,
-    /// Whether a task runs that serves them.
+    /// Whether a task is serving the queue.
     running: bool,
 }
 
 impl Reads {
-    /// `route` names the group, and this replica as `to`.
+    /// Creates the read queue of a group. `route` identifies the group and, as `to`, this replica.
     pub fn new(raft: Raft, route: Route, rpc: Arc<PeerRpc>, replies: Arc<GatewayReplies>) -> Reads {
         let voters = Arc::new(Voters { raft, route, rpc });
         let round = move || {
@@ -69,8 +70,8 @@ impl Reads {
         Reads(Arc::new(Shared { round: Box::new(round), replies, queue: Mutex::default(), queued: Notify::new() }))
     }
 
-    /// Queues a call. One that comes during a round gets the next one: the present one may have begun before a write that the caller knows
-    /// of.
+    /// Queues a call. A call that arrives during a round waits for the next one, because the current round may have
+    /// started before a write that the caller has observed.
     pub fn add(&self, call: Call) {
         let mut queue = self.0.queue.lock();
         queue.waiting.push(call);
@@ -116,30 +117,30 @@ impl Reads {
         }
     }
 
-    /// A read index, by a round of its own.
+    /// Obtains a read index in a dedicated round.
     ///
     /// # Errors
-    /// This replica does not lead, or no majority answers.
+    /// Returns an error if this replica is not the leader or no majority responds.
     pub async fn index(&self) -> Index {
         (self.0.round)().await
     }
 }
 
-/// Whether a majority of a group's voters answers within an election timeout, and none of them has voted yet.
+/// Returns whether a majority of a group's voters responds within an election timeout, and none of them has voted yet.
 pub async fn are_voters_new(raft: Raft, route: Route, rpc: Arc<PeerRpc>) -> bool {
     Voters { raft, route, rpc }.still_leads(0).await.is_ok()
 }
 
-/// Asks the voters of a group.
+/// Queries the voters of a group.
 struct Voters {
     raft: Raft,
-    /// Cluster, group, and this replica as `to`.
+    /// Identifies the cluster, the group and, as `to`, this replica.
     route: Route,
     rpc: Arc<PeerRpc>,
 }
 
 impl Voters {
-    /// One round.
+    /// Runs one round and returns the read index.
     async fn index(&self) -> Index {
         let raft = &self.raft;
         if !raft.is_leader() {
@@ -152,8 +153,8 @@ impl Voters {
         Ok(at.index)
     }
 
-    /// RAFT-4: checks that a majority, asked after the reads began, holds no vote of a later term. A later leader would have the votes of a
-    /// majority, too, and one voter would be in both. raft has just checked this replica's own vote.
+    /// RAFT-4: confirms that a majority, queried after the reads started, has not voted in a later term. A later leader
+    /// would also need a majority, and any two majorities overlap. Raft has just checked this replica's own vote.
     async fn still_leads(&self, term: u64) -> Result<(), ConsensusError> {
         let (attempt, patience) = self.raft.election_timeout();
         let asked = self.ask_for_votes(term, attempt);
@@ -178,8 +179,8 @@ impl Voters {
         Ok(())
     }
 
-    /// Asks a voter for the term of its vote, by a pre-vote: that waits for no disk and renews no lease. `attempt`: how long each request may
-    /// take.
+    /// Queries the term of a voter's current vote. This uses a pre-vote, which neither waits for the disk nor renews
+    /// the lease. `attempt_timeout` applies to each request.
     async fn vote_of(&self, voter: ReplicaId, addr: String, term: u64, attempt: Duration) -> (ReplicaId, u64) {
         let own = self.route;
         let route = Route { from: own.to, to: voter, ..own };
@@ -204,7 +205,7 @@ mod tests {
     use mareedb_ipc::{Lane, Outbox, Role};
     use tokio::sync::{mpsc, oneshot};
 
-    /// LIN-1: what a round finds says nothing for a read that came after the round had begun.
+    /// LIN-1: the result of a round is not valid for a read that arrived after the round started.
     #[tokio::test]
     async fn lin_1_a_read_waits_for_a_round_that_begins_after_it() {
         let node = NodeInProcess::small("{}");
@@ -228,7 +229,7 @@ mod tests {
         let (begun, mut rounds) = mpsc::unbounded_channel();
         let mut next_round = async || {
             let round = rt::timeout(Duration::from_secs(60), rounds.recv()).await;
-            round.expect("a round begins").unwrap()
+            round.expect("a round should start").unwrap()
         };
         let round = move || {
             let (found, index) = oneshot::channel();
@@ -236,7 +237,8 @@ mod tests {
             async { Ok(index.await.unwrap()) }.boxed()
         };
         let reads = Reads::by(round, replies.clone());
-        // Each comes while the rounds of those before it are under way, and the last one while no other may begin.
+        // Each call arrives while the earlier rounds are in flight. The last one arrives when the round limit is
+        // reached.
         let mut under_way = Vec::new();
         for call in 0..ROUNDS_MAX as u64 {
             reads.add(replies.call(call));

@@ -1,4 +1,4 @@
-//! Peers' requests to a replica: checks them, and passes them on to raft or refuses them.
+//! Validates requests from peers, and either forwards them to Raft or rejects them.
 
 use super::append_stream::IncomingStream;
 use super::{Candidacy, Intake, Replica, Snapshots};
@@ -11,29 +11,29 @@ use mareedb_ipc::wire::lasting::log::{SnapshotChunk, SnapshotMeta};
 use mareedb_ipc::wire::storage::{StorageAnswer, StorageRequest};
 use mareedb_ipc::wire::{LogPosition, NodeId, RandomId, ReplicaId, Vote};
 
-/// Requests that may wait for raft. It handles none while it waits for a dead storaged to write a vote, and each round of reads at a leader
-/// sends one.
+/// The maximum number of requests waiting for Raft. Raft handles no requests while it waits for a dead storaged to
+/// persist a vote, and each read round at the leader sends another one.
 pub(super) const WAITING_MAX: usize = 1_024;
 
-/// Why no leader with this vote can have a snapshot up to `last`, for a replica with this `committed`. raft would panic on such
-/// a snapshot.
+/// Returns the reason, if any, that a snapshot ending at `last` is inconsistent with the leader's `vote` or with this
+/// replica's `committed` entry. Raft would panic on such a snapshot.
 fn contradiction(vote: &Vote, last: Option<LogPosition>, committed: Option<LogPosition>) -> Option<&'static str> {
     if !vote.committed {
-        return Some("its vote is no leader's");
+        return Some("the sender is not an elected leader");
     }
     let last = last?;
     if last.term > vote.term {
-        return Some("it is of a later term than its leader");
+        return Some("its term is later than the leader's term");
     }
     let committed = committed.filter(|committed| last > *committed)?;
-    (last.index <= committed.index).then_some("another entry is committed at its end")
+    (last.index <= committed.index).then_some("a different entry is committed at its last index")
 }
 
 impl Replica {
-    /// Handles a request of a peer. The response goes to `addr`, over the connection that this node has dialled.
+    /// Handles a request from a peer. The response is sent to `addr` over this node's outgoing connection.
     pub fn on_request(&self, from: &PeerHello, addr: &str, route: Route, call: u64, request: Request) {
         if let Some(why) = self.misroute(from.identity.id, route) {
-            tracing::warn!(addr, ?route, why, "a peer's request is refused");
+            tracing::warn!(addr, ?route, why, "rejected a request from a peer");
             self.respond(addr, route, call, Response::Refused(why));
             return;
         }
@@ -44,7 +44,7 @@ impl Replica {
             self.0.leader_hint.lock().part_received(route.from);
         }
         if self.is_against_leader(route.from, &request) {
-            return self.respond(addr, route, call, Response::Refused("its leader is there".into()));
+            return self.respond(addr, route, call, Response::Refused("the group has an active leader".into()));
         }
         self.0.raft.wake();
         if let Some(why) = self.refusal(route.from, &request) {
@@ -62,7 +62,7 @@ impl Replica {
             }
             other => {
                 let Ok(permit) = self.0.request_permits.clone().try_acquire_owned() else {
-                    let why = Response::Refused("too many requests wait".into());
+                    let why = Response::Refused("too many pending requests".into());
                     self.respond(addr, route, call, why);
                     return;
                 };
@@ -76,10 +76,11 @@ impl Replica {
         }
     }
 
-    /// LIVE-8: whether a request is a campaign against a partition's leader that is heard. raft would grant it, since no heartbeats renew the lease.
+    /// LIVE-8: returns whether a request is a pre-vote that would disrupt an active partition leader. Raft would grant
+    /// it, because there are no heartbeats to renew the lease.
     fn is_against_leader(&self, from: ReplicaId, request: &Request) -> bool {
         let raft = &self.0.raft;
-        // One without a log is a leader's question for the term.
+        // A pre-vote without a last log position is a leader querying the term.
         let is_campaign = matches!(request, Request::PreVote(vote) if vote.last.is_some());
         if raft.has_timers() || !is_campaign {
             return false;
@@ -88,25 +89,27 @@ impl Replica {
             let (_, lease) = raft.election_timeout();
             return self.0.leader_hint.lock().is_led_by_other(from, lease);
         }
-        // LIVE-5: the candidate may be right. This leader finds out whether it has a majority.
+        // LIVE-5: the candidate may be right, so this leader checks whether it still has a majority.
         raft.wake();
         raft.resume_heartbeats();
         raft.expects_no_responses()
     }
 
-    /// Gives the group these members, if the last ones are still those of the entry `since`. Without any it only confirms that (PART-5).
+    /// Changes the membership to `to`, provided that the entry at `since` is still the latest configuration. If `to` is
+    /// `None`, only confirms that condition (PART-5).
     ///
     /// # Errors
-    /// This replica does not lead, or the members are others.
+    /// Returns an error if this replica is not the leader or the membership has changed.
     pub async fn change_members(&self, since: LogPosition, to: Option<Membership>) -> Result<(), String> {
         let index = self.confirmed_index().await.map_err(|error| error.to_string())?;
         let members = self.0.raft.members();
         if members.since() != Some(since) || index < since.index {
-            return Err("the members have changed meanwhile".into());
+            return Err("the membership was changed concurrently".into());
         }
         match to {
             Some(mut to) => {
-                // A node may have moved. Raft refuses another place for a member, and the address in force is the row's anyway.
+                // Preserve the known location even if the node has moved. Raft rejects a change to a member's location,
+                // and the effective address comes from the metadata record anyway.
                 for (id, place) in &mut to.places {
                     if let Some(known) = members.place(*id) {
                         place.clone_from(known);
@@ -118,45 +121,45 @@ impl Replica {
         }
     }
 
-    /// Why a request is beyond this replica's [`Intake`].
+    /// Returns the reason, if any, that this replica's [`AcceptPolicy`] rejects a request.
     fn refusal(&self, from: ReplicaId, request: &Request) -> Option<&'static str> {
         let Intake { entries, snapshots } = *self.0.intake.lock();
         match (snapshots, request) {
             (Snapshots::None, Request::Snapshot { .. }) => {
-                Some("its copy is in quarantine, and may not be replaced now")
+                Some("the replica is quarantined and cannot be replaced now")
             }
             (Snapshots::Of(source), Request::Snapshot { .. }) if source != from => {
-                Some("its copy is to be replaced by that of another node")
+                Some("the replica is waiting for a snapshot from another node")
             }
             (_, Request::Append(request) | Request::Stream { request, .. })
                 if !entries && !request.entries.is_empty() =>
             {
-                Some("its copy is in quarantine, and its log is full")
+                Some("the replica is quarantined and its log is full")
             }
             _ => None,
         }
     }
 
-    /// Why a request must not reach raft, by its route and the node that sent it.
+    /// Checks a request's route and sending node. Returns the reason if the request must not reach Raft.
     fn misroute(&self, node: Option<NodeId>, route: Route) -> Option<String> {
         let own = self.0.route;
         if route.cluster != own.cluster {
             // FORM-2
-            return Some(format!("this is cluster {}", own.cluster));
+            return Some(format!("wrong cluster: the receiver belongs to cluster {}", own.cluster));
         }
         if route.to != own.to {
             // RAFT-5
-            return Some(format!("replica {} is not here", route.to));
+            return Some(format!("replica {} is not on the receiving node", route.to));
         }
         if route.from == own.to {
-            return Some(format!("replica {} is here", route.from));
+            return Some(format!("the sender claims to be replica {}, which is on the receiving node", route.from));
         }
         let members = self.0.raft.members();
         let lives = members.place(route.from).map(|place| place.node);
         match (lives, node) {
-            // A replica that a later membership adds is not known yet.
+            // Unknown senders are accepted, because a newer configuration may have added them.
             (Some(lives), Some(node)) if lives != node => {
-                Some(format!("replica {} lives on {lives}, not on {node}", route.from))
+                Some(format!("replica {} is on {lives}, not on {node}", route.from))
             }
             _ => None,
         }
@@ -173,7 +176,7 @@ impl Replica {
             Request::Append(request) => raft.append(request).await.map(Response::Append),
             Request::Vote(request) => raft.vote(&request).await.map(Response::Vote),
             Request::FastVote(mut request) => {
-                // Without evidence of its own this voter keeps to the lease.
+                // This voter honours the lease unless it has its own evidence that the leader is down.
                 let known = raft.leadership();
                 let gone = |leader| self.confirms_leader_gone(leader, known.term);
                 request.past_lease = known.leader.is_some_and(gone);
@@ -183,7 +186,7 @@ impl Replica {
                 let (last, name) = self.claim();
                 Ok(Response::LeaderGone {
                     confirmed: self.confirms_leader_gone(leader, term),
-                    // Without a last entry it outranks nobody.
+                    // Omitting the last entry gives this replica the lowest rank.
                     last: last.filter(|_| self.candidacy() != Candidacy::No),
                     fit: self.candidacy() == Candidacy::Yes,
                     name,
@@ -200,9 +203,9 @@ impl Replica {
             Request::Snapshot { install, number, chunk, finish } => {
                 self.take_snapshot(install, number, chunk, finish).await
             }
-            Request::Stream { .. } | Request::Progress { .. } => Err("it belongs to a stream".into()),
+            Request::Stream { .. } | Request::Progress { .. } => Err("the request is only valid on an append stream".into()),
             Request::Members { since, to } => self.change_members(since, to).await.map(|()| Response::Taken),
-            Request::Chain(_) | Request::Attest(_) => Err("it is not for raft".into()),
+            Request::Chain(_) | Request::Attest(_) => Err("not a Raft request".into()),
         }
     }
 
@@ -213,15 +216,17 @@ impl Replica {
         chunk: SnapshotChunk,
         finish: Option<(Vote, SnapshotMeta)>,
     ) -> Result<Response, String> {
-        // The first part of a snapshot replaces an unfinished one in storaged. raft panics if a whole one is replaced before it is installed.
+        // The first chunk of a snapshot replaces any unfinished snapshot in storaged. Raft panics if a complete
+        // snapshot is replaced before it is installed.
         let _one = if number == 0 || finish.is_some() { Some(self.0.installing.lock().await) } else { None };
         if let Some((vote, meta)) = &finish {
             let committed = self.status().committed;
             if let Some(why) = contradiction(vote, meta.last_applied, committed) {
-                return Err(format!("a snapshot that cannot be: {why}"));
+                return Err(format!("invalid snapshot: {why}"));
             }
         }
-        // The answer was lost, and the last part comes again: raft says once more that all is installed.
+        // The last chunk is resent if its response was lost. Skip the write and let Raft confirm the installation
+        // again.
         let is_installed = finish.as_ref().is_some_and(|(_, meta)| self.status().committed >= meta.last_applied);
         if !is_installed {
             self.take_part(install, number, chunk).await?;
@@ -245,11 +250,11 @@ impl Replica {
         match self.0.storage_session.request(request).await {
             StorageAnswer::Done => Ok(()),
             StorageAnswer::Failed { message } => Err(message),
-            other => Err(format!("storaged answered something else: {other:?}")),
+            other => Err(format!("unexpected response from storaged: {other:?}")),
         }
     }
 
-    /// A stream begins with number 0.
+    /// Handles a streamed append. Sequence number 0 opens a new stream.
     fn take_append(
         &self,
         addr: &str,
@@ -262,7 +267,7 @@ impl Replica {
         let mut streams = self.0.streams.lock();
         let known = streams.get(&route.from).map(IncomingStream::id);
         if sequence == 0 && known != Some(stream) {
-            tracing::debug!(group = %self.group(), from = %route.from, "a stream of appends begins");
+            tracing::debug!(group = %self.group(), from = %route.from, "opened an append stream");
             let replica = self.clone();
             let addr = addr.to_owned();
             let respond = move |response| replica.respond(&addr, route, stream, response);
@@ -274,7 +279,7 @@ impl Replica {
             .filter(|open| open.id() == stream)
             .is_some_and(|open| open.take(sequence, request));
         if !taken {
-            // A gap, a repetition, or a stream that the previous run of this process had.
+            // The request follows a gap, is a duplicate, or belongs to a stream from the previous run of this process.
             if known == Some(stream) {
                 streams.remove(&route.from);
             }
@@ -283,7 +288,7 @@ impl Replica {
         }
     }
 
-    /// The response to `Progress`. A stream that has lost a request ends.
+    /// Returns the response to `Progress`, and closes the stream if a request was lost.
     fn progress_of(&self, from: ReplicaId, stream: u64, sent: u64) -> Response {
         let mut streams = self.0.streams.lock();
         let known = streams.get(&from).filter(|open| open.id() == stream);
@@ -313,7 +318,7 @@ mod tests {
         matches!(request, StorageRequest::InstallChunk { number: 1, .. })
     }
 
-    /// A part of a snapshot, without a key.
+    /// Returns a request with an empty snapshot chunk.
     fn part(install: u64, number: u64, finish: Option<(Vote, SnapshotMeta)>) -> Request {
         Request::Snapshot {
             install: RandomId(install.into()),
@@ -362,7 +367,7 @@ mod tests {
         for (last, committed, sound) in [
             (at(3, 9), at(2, 5), true),
             (at(2, 5), at(2, 5), true),
-            // An old snapshot, which raft itself refuses.
+            // A stale snapshot, which Raft itself rejects.
             (at(2, 4), at(2, 5), true),
             (None, at(2, 5), true),
             (at(3, 9), None, true),
@@ -390,11 +395,11 @@ mod tests {
         let vote = testing::leaders_vote(END.term, leader);
         let whole = part(7, 0, Some((vote, meta)));
         let why = follower.replica.serve(whole).await.unwrap_err();
-        assert!(why.contains("of a later term than its leader"), "{why}");
+        assert!(why.contains("its term is later than the leader's term"), "{why}");
         assert_eq!(follower.replica.status().ended, None);
     }
 
-    /// What comes with the last part of a snapshot that ends after what the follower has.
+    /// Returns the vote and metadata for the last chunk of a snapshot that is ahead of the follower's log.
     fn end_of_newer() -> (Vote, SnapshotMeta) {
         let leader = InitialCluster::replica(FIRST_DATA_GROUP, LEADER);
         let meta = SnapshotMeta {
@@ -404,7 +409,7 @@ mod tests {
         (testing::leaders_vote(END.term, leader), meta)
     }
 
-    /// LIVE-4: a sender whose last part is not answered in time begins another snapshot, while the first is still being written.
+    /// LIVE-4: a sender whose last chunk times out starts another snapshot while the first is still being written.
     #[tokio::test]
     async fn the_first_part_of_a_snapshot_waits_until_a_whole_one_is_installed() {
         let follower = Follower::start().await;

@@ -1,4 +1,4 @@
-//! Starts a replica from the state that storaged has recovered. There is no other way.
+//! Starts a replica from the state that storaged recovered. This is the only way to start a replica.
 
 use crate::members::{InitialCluster, Member};
 use crate::messages::raft::{Membership, Place};
@@ -25,71 +25,73 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// What a replica needs to start.
+/// The parameters for starting a replica.
 pub struct Start {
-    /// The group that it belongs to.
+    /// The replica's group.
     pub group: GroupId,
     /// The group's key range.
     pub range: KeyRange,
     /// Id of the replica.
     pub replica: ReplicaId,
-    /// The group from whose state on this node a new replica gets its first one.
+    /// The group whose local state is cloned to initialise a new replica.
     pub parent: Option<GroupId>,
     /// Id of this node.
     pub me: NodeId,
-    /// The cluster, whose first members a new group has.
+    /// The initial cluster, whose members form the first configuration of a new group.
     pub formed: InitialCluster,
-    /// Whether this node begins a new log (MEM-7). One that was added gets its logs from the others.
+    /// Whether this node is an initial member and may initialise a log (MEM-7). A node that was added later receives
+    /// its logs from the other members.
     pub first_member: bool,
-    /// Whether this node goes on alone, since most members are lost (REC-2).
+    /// Whether this node continues as the only member because a majority is lost (REC-2).
     pub recovers: bool,
-    /// The level of the cluster, as this node has saved it.
+    /// The cluster's format level, as saved on this node.
     pub level: u32,
-    /// Whether this node campaigns at once in a new group. The others leave the first election to it.
+    /// Whether this node campaigns immediately in a new group. The other nodes leave the first election to it.
     pub founder: bool,
-    /// The state that storaged has recovered; `None`: the replica is to be created.
+    /// The state that storaged recovered, or `None` if the replica must be created.
     pub state: Option<ReplicaState>,
-    /// Generation of the log lane's ring, as storaged reports it.
+    /// The generation of the log ring, as reported by storaged.
     pub generation: RandomId,
-    /// `false` after an I/O error or a storage error of this group, which make the recovered state doubtful.
+    /// Whether the recovered state can be trusted. This is `false` after an I/O error or a storage error in this group.
     pub sound: bool,
-    /// Settings of this node.
+    /// This node's configuration.
     pub config: Config,
-    /// The log lane.
+    /// The log channel.
     pub link: Arc<LogLink>,
-    /// RPC to peers.
+    /// The peer RPC client.
     pub rpc: Arc<PeerRpc>,
 }
 
 /// A started replica.
 pub struct Started {
-    /// Cluster, group, and this replica as `to`; `from` is not used.
+    /// Identifies the cluster, the group and, as `to`, this replica. `from` is unused.
     pub route: Route,
     /// The group's key range.
     pub range: KeyRange,
-    /// The group's raft instance.
+    /// The group's Raft instance.
     pub raft: Raft,
     /// The replica's log.
     pub log: LogStore,
-    /// Members whose missing entries the log keeps while this replica leads.
+    /// The members for which the log retains missing entries while this replica is the leader.
     pub catching_up: CatchingUp,
     /// The last entry that storaged had applied.
     pub applied: Option<LogPosition>,
-    /// Whether the group is new, and another node is to be its first leader.
+    /// Whether the group is new and another node should become its first leader.
     pub awaits_founder: bool,
-    /// The log lane.
+    /// The log channel.
     pub link: Arc<LogLink>,
-    /// Requests of this run of the group to storaged.
+    /// The session through which this run of the group sends requests to storaged.
     pub storage_session: StorageSession,
-    /// RPC to peers.
+    /// The peer RPC client.
     pub rpc: Arc<PeerRpc>,
 }
 
-/// Whether nothing of a group's log can be missing, so that its leader may go on without an election. With a lost log tail it would write
-/// other entries to places that its followers have filled (RAFT-3).
+/// Returns whether the log is certain to be complete, so that a leader may resume without an election. A leader that
+/// had lost its log tail would write different entries at indexes that its followers have already filled (RAFT-3).
 ///
-/// Nothing is missing if the vote was written over the ring that is still in use: that ring holds what storaged had not made durable, and
-/// storaged does so before it reports the state. `here` and `there` are the ring's generations at this end and at storaged's.
+/// The log is complete if the vote was written through the ring that is still in use. That ring holds everything that
+/// was not yet durable, and storaged persists it before reporting the state. `local_generation` and
+/// `storage_generation` are the ring's generation as seen by this process and by storaged.
 pub fn is_clean(state: &ReplicaState, here: RandomId, there: RandomId, sound: bool) -> bool {
     if failpoint(Failpoint::RestoreAlways) {
         return true;
@@ -97,23 +99,24 @@ pub fn is_clean(state: &ReplicaState, here: RandomId, there: RandomId, sound: bo
     sound && here == there && state.vote.is_some_and(|(_, operation)| operation.generation == here)
 }
 
-/// The leadership that raft restores from this state, if it is `clean`.
+/// Returns the leadership that Raft restores from `state`, provided that it is `clean`.
 fn restored(state: &ReplicaState, clean: bool) -> Option<Restored> {
     let (vote, _) = state.vote.filter(|_| clean)?;
     (vote.committed && vote.voted_for == Some(state.replica))
         .then(|| Restored { term: vote.term, last: state.last.map_or(0, |last| last.index) })
 }
 
-/// A log's first entry holds the group's first members.
+/// The position of a log's first entry, which holds the initial membership.
 const FIRST: LogPosition = LogPosition { term: 0, index: 0 };
 
-/// Whether a replica has neither a log nor a snapshot of one.
+/// Returns whether a replica has neither a log nor a snapshot.
 pub fn has_no_log(state: &ReplicaState) -> bool {
     state.last.is_none() && state.applied.last_applied.is_none()
 }
 
-/// FORM-3: writes the first entry of an empty log. It is the same on each member, so that any majority of them can elect a leader. raft's own
-/// `initialize` would refuse a replica that has voted, and campaign on each member at once.
+/// FORM-3: writes the first entry of an empty log. The entry is identical on all members, so any majority can elect a
+/// leader. The Raft library's `initialize` is not used, because it rejects a replica that has voted and makes every
+/// member campaign immediately.
 async fn begin_log(start: &Start) {
     let membership = Membership::of_voters(places(&start.formed, start.group));
     let first = LogEntry { position: FIRST, body: EntryBody::Membership(encode(&membership).into()) };
@@ -121,12 +124,12 @@ async fn begin_log(start: &Start) {
     start.link.send_durably(&append).await;
 }
 
-/// REC-2: makes this replica the group's only member, by an entry behind all that its log has. What others have acknowledged beyond that is lost;
-/// what this log has is committed, whether it was before or not.
+/// REC-2: makes this replica the group's only member by appending a membership entry. Entries that only other replicas
+/// acknowledged are lost. Every entry in the local log becomes committed, whether or not it was before.
 async fn go_on_alone(start: &Start, state: &mut ReplicaState) -> Result<(), String> {
     let last = state.last.or(state.applied.last_applied);
-    let last = last.ok_or("it has no data to go on with")?;
-    // Later than any that this replica has voted in, so that its vote is for nobody else.
+    let last = last.ok_or("the replica has no data to recover from")?;
+    // Use a term in which this replica has not voted, so that it can vote for itself.
     let term = state.vote.map_or(0, |(vote, _)| vote.term).max(last.term) + 1;
     let vote = Vote { term, voted_for: Some(state.replica), committed: false };
 
@@ -134,7 +137,8 @@ async fn go_on_alone(start: &Start, state: &mut ReplicaState) -> Result<(), Stri
     let own = own.map(|place| (state.replica, place)).collect();
     let mut bodies = vec![EntryBody::Membership(encode(&Membership::of_voters(own)).into())];
     if start.level >= PARTITION_LEVEL {
-        // LEASE-5: revisions that are ahead of the wall clock count up by one, and the lost nodes have given out the next ones.
+        // LEASE-5: revisions that are ahead of the wall clock increase by one, so the lost nodes may already have
+        // issued the next ones.
         let stamp = Stamp { revision: Revision(0), elapsed_ms: 0 };
         bodies.push(EntryBody::Normal(stamp.on(&encode_command(&Command::Advance { to: Revision(0) }))));
     }
@@ -153,10 +157,11 @@ async fn go_on_alone(start: &Start, state: &mut ReplicaState) -> Result<(), Stri
     Ok(())
 }
 
-/// Starts a replica, which is created if storaged has none.
+/// Starts a replica, creating it first if storaged has none.
 ///
 /// # Errors
-/// raft refuses, storaged holds another replica of the group, or the cut fails.
+/// Returns an error if Raft fails to start, storaged holds a different replica of the group, or cloning the parent
+/// fails.
 pub async fn start_replica(start: Start) -> Result<Started, String> {
     let own = start.replica;
     let fresh = start.state.is_none();
@@ -176,7 +181,7 @@ pub async fn start_replica(start: Start) -> Result<Started, String> {
     };
     if state.replica != own {
         return Err(format!(
-            "RAFT-5: {} of this node is replica {}, storage holds replica {}",
+            "RAFT-5: {} should be replica {} on this node, but storage holds replica {}",
             start.group, own, state.replica
         ));
     }
@@ -186,7 +191,7 @@ pub async fn start_replica(start: Start) -> Result<Started, String> {
                 (state.purged, state.last) = (meta.last_applied, meta.last_applied);
                 (state.applied, state.persisted) = (meta.clone(), meta);
             }
-            other => return Err(format!("it is not cut from {parent}: {other:?}")),
+            other => return Err(format!("failed to clone the replica from {parent}: {other:?}")),
         }
     }
     let is_first_group = start.group <= FIRST_DATA_GROUP && own == InitialCluster::replica(start.group, start.me);
@@ -262,7 +267,7 @@ mod tests {
     use crate::testing::{Follower, LEADER, ME};
     use mareedb_ipc::wire::FIRST_DATA_GROUP;
 
-    /// FORM-3: in release 0.1 only the founder had a log at first, and may be gone since.
+    /// FORM-3: in release 0.1, only the founder initially had a log, and the founder may have been lost since.
     #[tokio::test]
     async fn a_replica_that_has_voted_and_has_no_log_begins_one() {
         let replica = |node| InitialCluster::replica(FIRST_DATA_GROUP, node);
@@ -293,7 +298,7 @@ mod tests {
         assert!(rt::now() - began >= Duration::from_millis(600));
     }
 
-    /// MEM-7: it would be a quorum of its own.
+    /// MEM-7: otherwise the added node would form a quorum by itself.
     #[tokio::test]
     async fn a_node_that_was_added_begins_no_log() {
         let replica = InitialCluster::replica(FIRST_DATA_GROUP, ME);
@@ -317,7 +322,7 @@ mod tests {
         assert!(is_clean(&state, here, here, true));
         assert!(!is_clean(&state, here, here, false), "an I/O error");
         assert!(!is_clean(&state, other, other, true), "a replaced link");
-        assert!(!is_clean(&state, here, other, true), "two links");
+        assert!(!is_clean(&state, here, other, true), "the generations differ");
         assert_eq!(restored(&state, false), None);
         let whole = Restored { term: 3, last: 5 };
         assert_eq!(restored(&state, true), Some(whole));

@@ -1,4 +1,4 @@
-//! What the steps of a write took in this node's consensusd, for gatewayd.
+//! Measures how long each step of a write took in this node's consensusd, for reporting to gatewayd.
 
 use crate::raft::Raft;
 use crate::raft::timeline::Times;
@@ -7,18 +7,19 @@ use parking_lot::Mutex;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-/// Groups of writes that are told apart a minute: twice as many as gatewayd keeps, which has two lists.
+/// The number of slowest write batches tracked per minute. This is twice as many as gatewayd retains, because gatewayd
+/// has two lists.
 const A_MINUTE_MAX: usize = 20;
 const MINUTE: Duration = Duration::from_secs(60);
 
-/// Tells which writes are among the slowest of their minute. Those that took the same steps together count once.
+/// Identifies the slowest writes of each minute. Writes that completed all steps in the same batch count once.
 #[derive(Default)]
 pub struct Slowest(Mutex<Minute>);
 
 #[derive(Default)]
 struct Minute {
     began: Option<Instant>,
-    /// The slowest so far, the quickest first.
+    /// The longest durations so far, in ascending order.
     took: Vec<Duration>,
 }
 
@@ -47,21 +48,22 @@ fn micros(from: Instant, until: Instant) -> u32 {
     u32::try_from(time.as_micros()).unwrap_or(u32::MAX)
 }
 
-/// Finds the steps of writes that were proposed together, in the order of their entries.
+/// Looks up the step durations of writes that were proposed together. Writes must be looked up in log order.
 pub struct StepsFinder {
     raft: Raft,
     slowest: Arc<Slowest>,
-    /// The times of the last write, which hold for those after it, too, and the disks if it was slow.
+    /// The times of the previous write, which also apply to the rest of its batch, and the disk times if it was slow.
     last: Option<(Times, Vec<DiskTime>)>,
 }
 
 impl StepsFinder {
-    /// For writes to this group.
+    /// Creates a tracer for writes to the given group.
     pub fn new(raft: Raft, slowest: Arc<Slowest>) -> StepsFinder {
         StepsFinder { raft, slowest, last: None }
     }
 
-    /// The steps of a write that is applied. `arrived`: when it came to this process. `None`: not all are known.
+    /// Returns the step durations of an applied write, or `None` if any is unknown. `arrived` is when this process
+    /// received the write.
     pub fn of(&mut self, index: u64, arrived: Instant) -> Option<WriteSteps> {
         if self.last.as_ref().is_none_or(|(times, _)| times.upto < index) {
             let times = self.raft.timeline().times(index)?;
@@ -100,9 +102,9 @@ mod tests {
         for took in 1..=20 {
             assert!(slowest.takes(began, ms(took)));
         }
-        assert!(!slowest.takes(began, ms(1)), "it is the quickest");
+        assert!(!slowest.takes(began, ms(1)), "not slower than any tracked write");
         assert!(slowest.takes(began, ms(2)));
-        assert!(!slowest.takes(began, ms(2)), "two are as quick");
-        assert!(slowest.takes(began + MINUTE, ms(1)), "another minute");
+        assert!(!slowest.takes(began, ms(2)), "ties with the fastest tracked writes");
+        assert!(slowest.takes(began + MINUTE, ms(1)), "a new minute has started");
     }
 }

@@ -1,11 +1,12 @@
-//! Where this node reaches the members. They may move: a group's membership names the address that a node had when it was added.
+//! The current addresses of the members. Nodes can move, whereas a group's membership records the address that a node
+//! had when it was added.
 
 use crate::messages::raft::Place;
 use mareedb_ipc::wire::NodeId;
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 
-/// The present address of each member but this one.
+/// The current address of every other member.
 #[derive(Debug, Default)]
 pub struct Addresses(Mutex<BTreeMap<NodeId, String>>);
 
@@ -18,23 +19,23 @@ impl Addresses {
         has_changed
     }
 
-    /// Follows a member to an address that it names itself. Only a failpoint does (MEM-1).
+    /// Updates a member's address to one that the member itself claims. Only used by a failpoint (MEM-1).
     pub(crate) fn moved(&self, node: NodeId, addr: &str) {
         self.0.lock().insert(node, addr.to_owned());
     }
 
-    /// The address of a member; `None`: this node does not know the member.
+    /// Returns the address of a member, or `None` if the member is unknown.
     pub fn get(&self, node: NodeId) -> Option<String> {
         self.0.lock().get(&node).cloned()
     }
 
-    /// The member at an address.
+    /// Returns the member at an address.
     pub fn node_at(&self, addr: &str) -> Option<NodeId> {
         let known = self.0.lock();
         known.iter().find(|(_, at)| *at == addr).map(|(node, _)| *node)
     }
 
-    /// The address of the node that holds a replica.
+    /// Returns the address of the node that holds a replica.
     pub fn of(&self, place: &Place) -> String {
         self.get(place.node).unwrap_or_else(|| place.addr.clone())
     }

@@ -1,4 +1,4 @@
-//! Frames between members in BFT mode, each with the MAC of its link ([`crate::bft_types::link_keys`]).
+//! Authenticates frames between members in BFT mode with a per-link MAC ([`crate::bft_types::link_keys`]).
 
 use super::frame::Frame;
 use super::{PeerRpc, RpcError, envelope};
@@ -9,24 +9,25 @@ use mareedb_ipc::wire::{NodeId, encode};
 use mareedb_trust::hash::{Hash, sha256};
 
 impl PeerRpc {
-    /// Has the frames to members authenticated by these keys from now on.
+    /// Sets the keys that authenticate all subsequent frames to members.
     pub fn set_link_keys(&self, keys: LinkKeys) {
         *self.link_keys.lock() = Some(keys);
     }
 
-    /// BFT-18: whether this node has sent an encoded frame.
+    /// BFT-18: returns whether the MAC proves that `node` sent the encoded frame.
     pub fn is_from(&self, node: NodeId, frame: &[u8], code: &Hash) -> bool {
         let keys = self.link_keys.lock();
         keys.as_ref().is_some_and(|keys| keys.is_from(node, frame, code))
     }
 
-    /// Sends an authenticated frame to some members. It is encoded and hashed once, and a full outbox drops it for all or for none.
+    /// Sends an authenticated frame to the given members. The frame is encoded and hashed once. If the outbox is full,
+    /// the frame is dropped for either all of them or none.
     pub fn send_to_members(&self, way: Way, nodes: impl Iterator<Item = NodeId>, frame: &Frame) {
         let places = nodes.filter_map(|node| Some((node, self.addresses.get(node)?)));
         let _ = self.push_authenticated(way, places.filter(|(_, addr)| !addr.is_empty()), frame);
     }
 
-    /// Sends an authenticated frame to a node that is no member any more.
+    /// Sends an authenticated frame to a node that is no longer a member.
     pub fn send_to_removed(&self, node: NodeId, addr: &str, frame: &Frame) {
         let _ = self.push_authenticated(Way::Peer, [(node, addr.to_owned())].into_iter(), frame);
     }

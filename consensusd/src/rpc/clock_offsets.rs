@@ -1,55 +1,55 @@
-//! Clock offsets: by how much this node's wall clock is certainly ahead of the other nodes'.
+//! Measures a lower bound on how far this node's wall clock is ahead of the other nodes' clocks.
 //!
-//! Each node sends the time of its clock, and echoes the last time that it received, with how long ago that was. An echoed time was read
-//! before the other node's clock was, so that the difference is what this clock is ahead by *at least*: a slow network never makes a clock
-//! look fast.
+//! Each node sends its own time and echoes the last time it received, together with how long ago that was. The echoed
+//! time was read before the other node read its clock, so the difference is a *lower bound* on the offset. A slow
+//! network therefore never makes a clock appear to be ahead.
 
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
-/// A measured offset is valid for so long.
+/// How long a measured offset remains valid.
 const FRESH_MS: u64 = 3_000;
 
-/// A wall clock's time, sent back to its node. Part of the messages between nodes.
+/// A wall clock reading that is echoed back to its sender. This type is part of the peer protocol.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ClockEcho {
-    /// The time that was received, in milliseconds since 1970.
+    /// The received time, in Unix milliseconds.
     pub wall_ms: u64,
-    /// How many milliseconds ago that was.
+    /// The milliseconds elapsed since the time was received.
     pub for_ms: u64,
 }
 
 #[derive(Debug, Default)]
 struct PeerClock {
     time: Option<(u64, u64)>,
-    /// By how much this node's clock is ahead at least, and when that was measured.
+    /// A lower bound on how far this node's clock is ahead, and when it was measured.
     lead_ms: Option<(i64, u64)>,
 }
 
-/// How this node's clock compares with a majority's.
+/// The result of comparing this node's clock with a majority of the nodes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ClockState {
-    /// It is ahead by at least so many milliseconds, which is too much.
+    /// The clock is ahead by at least this many milliseconds, which exceeds the limit.
     Ahead(u64),
-    /// It is not too far ahead.
+    /// The clock is not ahead by more than the limit.
     Agrees,
-    /// Too few offsets were measured lately.
+    /// There are too few recent measurements.
     Unknown,
 }
 
-/// The other nodes' wall clocks.
+/// The wall clock offsets to the other nodes.
 #[derive(Debug, Default)]
 pub struct Offsets(BTreeMap<String, PeerClock>);
 
 impl Offsets {
-    /// The echo for the node at `addr`.
+    /// Returns the echo to send to the node at `addr`.
     pub fn echo(&self, addr: &str, now: u64) -> Option<ClockEcho> {
         let (wall_ms, at) = self.0.get(addr)?.time?;
         let for_ms = now.saturating_sub(at);
         Some(ClockEcho { wall_ms, for_ms })
     }
 
-    /// Takes the time of the node at `addr`, with its echo of this node's.
+    /// Records the time reported by the node at `addr`, and its echo of this node's time.
     pub fn received(&mut self, addr: &str, wall_ms: u64, echo: Option<ClockEcho>, now: u64) {
         let clock = self.0.entry(addr.to_owned()).or_default();
         clock.time = Some((wall_ms, now));
@@ -60,7 +60,8 @@ impl Offsets {
         }
     }
 
-    /// Whether most other nodes' clocks are ahead of `wall_ms` by more than the limit. A slow network only makes them seem less so.
+    /// Returns whether most other nodes' clocks are more than `limit_ms` ahead of `wall_ms`. Network delay can only
+    /// make them appear less far ahead.
     pub fn is_behind<'a>(
         &self,
         others: impl ExactSizeIterator<Item = &'a str>,
@@ -75,7 +76,7 @@ impl Offsets {
         ahead.count() > count / 2
     }
 
-    /// Compares this node's clock with a majority's. `others`: the addresses of all members but this one.
+    /// Compares this node's clock with a majority of the nodes. `others` yields the addresses of all other members.
     pub fn standing<'a>(&self, others: impl ExactSizeIterator<Item = &'a str>, limit_ms: u64, now: u64) -> ClockState {
         let count = others.len();
         let majority = count.div_ceil(2) + 1;
@@ -87,7 +88,7 @@ impl Offsets {
         ahead.sort_unstable_by(|a, b| b.cmp(a));
         match ahead.get(majority - 1) {
             Some(lead) => ClockState::Ahead(*lead),
-            // Whatever the missing offsets are, it is ahead of no majority.
+            // Whatever the missing offsets are, this clock cannot be ahead of a majority.
             None if count - agree.len() < majority => ClockState::Agrees,
             None => ClockState::Unknown,
         }
@@ -128,8 +129,8 @@ mod tests {
     fn a_clock_that_is_ahead_of_a_majority_is_found() {
         let both = measured(&[("b", 800), ("c", 700)], 0);
         assert_eq!(standing(&both, &["b", "c"], 0), Ahead(700));
-        assert_eq!(standing(&both, &["b", "c"], FRESH_MS), Unknown, "long ago");
-        // Two of three are the majority, and there are only two others.
+        assert_eq!(standing(&both, &["b", "c"], FRESH_MS), Unknown, "the measurements are stale");
+        // A majority of three is two, so the clock must be ahead of both other nodes.
         let one = measured(&[("b", 800), ("c", 500)], 0);
         assert_eq!(standing(&one, &["b", "c"], 0), Agrees);
         assert_eq!(standing(&measured(&[("b", 800)], 0), &["b", "c"], 0), Unknown);
@@ -138,7 +139,7 @@ mod tests {
         assert_eq!(standing(&five, &["b", "c", "d", "e"], 0), Ahead(600));
         let five = measured(&[("b", 800), ("c", 70), ("d", -600)], 0);
         assert_eq!(standing(&five, &["b", "c", "d", "e"], 0), Agrees);
-        // One other node of two is no majority, nor are two others of four.
+        // Neither one node out of two nor two out of four is a majority.
         assert_eq!(standing(&measured(&[("b", 800)], 0), &["b"], 0), Agrees);
         let four = measured(&[("b", 800), ("c", 700)], 0);
         assert_eq!(standing(&four, &["b", "c", "d"], 0), Unknown);
@@ -147,7 +148,7 @@ mod tests {
 
     #[test]
     fn a_slow_network_makes_no_clock_look_fast_and_absurd_times_do_no_harm() {
-        // Equal clocks: an echo that takes 9 s each way shows no lead.
+        // With equal clocks, an echo that takes 9 s each way shows no offset.
         let mut offsets = Offsets::default();
         offsets.received("b", 1_010_000, echo(1_000_000, 1_000), 18_000);
         assert_eq!(offsets.echo("b", 18_250), echo(1_010_000, 250));

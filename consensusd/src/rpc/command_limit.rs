@@ -1,22 +1,25 @@
-//! The command limit: the largest command that the rings of all members carry.
+//! The command limit, which is the size of the largest command that fits the rings of all members.
 //!
-//! An entry has to pass the log ring and the peer ring of each member. Ring sizes are settings of each node, and an operator changes them
-//! node by node. A leader with larger rings than a follower could append an entry that this follower can never receive, and replication
-//! would stop there. So each member reports its limit, and the leader refuses what is too large for one of them.
+//! An entry must pass through the log ring and the peer ring of every member. Ring sizes are configured per node and
+//! changed one node at a time. A leader with larger rings could append an entry that a follower can never receive,
+//! which would stall replication. Each member therefore reports its limit, and the leader rejects commands that are too
+//! large for any of them.
 //!
-//! The smallest reported limit is kept on the status board, since a member may be away for longer than this process runs. A member that has
-//! reported none since this node's supervisor started counts as one with default settings; larger commands wait until it reports.
+//! The smallest reported limit is stored on the status page, because a member may stay offline across a restart of this
+//! process. A member that has not reported since this node's supervisor started is assumed to use the default settings.
+//! Larger commands wait until it reports.
 
 use mareedb_ipc::{BoardWriter, Gauge};
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// What surrounds a command in a ring: the entry, the request that carries it, the sender's hello.
+/// The overhead of a command in a ring: the entry, the enclosing request and the sender's hello.
 const OVERHEAD_BYTES: usize = 2 << 10;
-/// Assumed limit of a member that has reported none: what each node needs to start with the default `limits.request_bytes_max`.
+/// The assumed limit of a member that has not reported one. It is the minimum that a node needs to start with the
+/// default `limits.request_bytes_max`.
 const ASSUMED_BYTES: usize = (2 << 20) + (64 << 10) - OVERHEAD_BYTES;
 
-/// This node's own limit, and what the other members have reported.
+/// This node's own limit and the limits reported by the other members.
 pub struct CommandLimit {
     own: usize,
     board: Option<BoardWriter>,
@@ -28,7 +31,7 @@ struct Members {
     reported: BTreeMap<String, MemberLimit>,
     /// Addresses of all other members, once the cluster is known.
     all: Option<BTreeSet<String>>,
-    /// The smallest limit that the previous run knew.
+    /// The smallest limit known to the previous run.
     inherited: Option<usize>,
 }
 
@@ -37,34 +40,34 @@ struct MemberLimit {
     bytes: usize,
 }
 
-/// A command limit, and which member sets it.
+/// A command limit and the member that determines it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Largest {
-    /// Bytes of the largest command.
+    /// The maximum command size in bytes.
     pub bytes: usize,
     /// The member with the smallest rings.
     pub by: By,
 }
 
-/// Which member sets the command limit.
+/// The member that determines the command limit.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum By {
     /// This node.
     Own,
-    /// The member of this name, which has reported its limit.
+    /// The named member, which has reported its limit.
     Member(String),
-    /// A member that has reported none; its address, if the cluster is known.
+    /// A member that has not reported a limit, with its address if the cluster is known.
     Unreported(Option<String>),
 }
 
 impl CommandLimit {
-    /// For a node whose rings carry messages of so many bytes.
+    /// Creates the limit from the maximum message sizes of this node's rings.
     pub fn new(log_message_max: usize, peer_message_max: usize) -> CommandLimit {
         let carried = log_message_max.min(peer_message_max);
         CommandLimit { own: carried.saturating_sub(OVERHEAD_BYTES), board: None, members: Mutex::default() }
     }
 
-    /// Starts with the limit that the previous run left on this status board, and stores changes there.
+    /// Loads the limit that the previous run left on the status page, and stores future changes there.
     pub fn stored_on(self, board: BoardWriter) -> CommandLimit {
         let inherited = board.reader().get(Gauge::CommandBytes);
         let inherited = usize::try_from(inherited).unwrap_or(usize::MAX);
@@ -72,12 +75,13 @@ impl CommandLimit {
         CommandLimit { board: Some(board), ..self }
     }
 
-    /// Bytes of the largest command that this node's rings carry.
+    /// Returns the size in bytes of the largest command that fits this node's rings.
     pub fn own(&self) -> usize {
         self.own
     }
 
-    /// Sets the limit that a member reports. It holds while the member is away, too: what is written meanwhile has to reach it later.
+    /// Records the limit reported by a member. The limit also applies while the member is offline, because entries
+    /// written in the meantime must reach it later.
     pub fn set_member_limit(&self, addr: &str, name: &str, bytes: u64) {
         let bytes = usize::try_from(bytes).unwrap_or(usize::MAX);
         let mut members = self.members.lock();
@@ -89,7 +93,7 @@ impl CommandLimit {
                 member = name,
                 bytes,
                 own = self.own,
-                "a member's rings are smaller than this node's: larger commands are refused"
+                "a member has smaller rings than this node: commands above its limit will be rejected"
             );
         }
         let name = name.to_owned();
@@ -114,18 +118,21 @@ impl CommandLimit {
         }
     }
 
-    /// The command limit, by reports and assumed limits.
+    /// Returns the command limit, based on both reported and assumed limits.
     pub fn largest(&self) -> Largest {
         self.bounded(self.members.lock().least())
     }
 
-    /// The limit by reports alone. What is larger is too large, whatever the other members will report.
+    /// Returns the limit based on reported values only. A larger command is too large regardless of what the remaining
+    /// members report.
     pub fn largest_reported(&self) -> Largest {
         self.bounded(self.members.lock().least_reported())
     }
 
-    /// The size of blocks that this node approves in BFT mode, where it is `current` now. It grows only as far as all members report. A report
-    /// lowers it no further than to `needed`, which this node's requests take, since a faulty member may report anything.
+    /// Returns the block size that this node approves in BFT mode, given the `current` size.
+    ///
+    /// The size grows only up to the limit that all members have reported. Because a faulty member can report any
+    /// value, a report never lowers it below `needed`, the size that this node's requests require.
     pub fn block_bytes(&self, current: usize, needed: usize) -> usize {
         let members = self.members.lock();
         let reported = members.least_reported().map_or(usize::MAX, |(bytes, _)| bytes);
@@ -142,7 +149,7 @@ impl CommandLimit {
     }
 }
 
-/// [`By`] for one of the other members, borrowed.
+/// A borrowed [`LimitSource`] that refers to another member.
 enum Other<'a> {
     Member(&'a str),
     Unreported(Option<&'a str>),
@@ -158,7 +165,7 @@ impl Other<'_> {
 }
 
 impl Members {
-    /// Reported or assumed; `None`: no member is known.
+    /// Returns the smallest reported or assumed limit, or `None` if no member is known.
     fn least(&self) -> Option<(usize, Other<'_>)> {
         let both = self.least_reported().into_iter().chain(self.unreported());
         both.min_by_key(|(bytes, _)| *bytes)
@@ -181,7 +188,7 @@ impl Members {
 }
 
 impl Largest {
-    /// Why a command of so many bytes is refused; `None`: it is within the limit.
+    /// Returns the error message for a command of `bytes` bytes, or `None` if it is within the limit.
     pub fn refusal(&self, bytes: usize) -> Option<String> {
         if bytes <= self.bytes {
             return None;
@@ -193,15 +200,15 @@ impl Largest {
             By::Unreported(addr) => {
                 let at = addr.as_ref().map(|addr| format!(" at {addr}"));
                 return Some(format!(
-                    "the command has {bytes} bytes, and a member{} has not reported yet that it takes more than {most}: it does so as soon \
-                     as it is connected",
+                    "the command is {bytes} bytes, but a member{} has not reported yet whether it accepts more \
+                     than {most}: retry once that member is connected",
                     at.unwrap_or_default()
                 ));
             }
         };
         Some(format!(
-            "the command has {bytes} bytes, {who} takes at most {most}: raise limits.request_bytes_max, ipc.log_ring_bytes and \
-             ipc.peer_ring_bytes there"
+            "the command is {bytes} bytes, but {who} accepts at most {most}: raise limits.request_bytes_max, \
+             ipc.log_ring_bytes and ipc.peer_ring_bytes there"
         ))
     }
 }
@@ -234,13 +241,13 @@ mod tests {
         assert_eq!(limit.largest().refusal(own), None);
         assert!(limit.largest().refusal(own + 1).unwrap().contains("this node"));
         limit.set_member_limit("a", "node1", 2 << 20);
-        assert_eq!(limit.largest().by, By::Own, "this node is the smallest");
+        assert_eq!(limit.largest().by, By::Own, "this node has the smallest limit");
         limit.set_member_limit("b", "node2", 1000);
         let why = limit.largest().refusal(1001).unwrap();
-        assert!(why.contains("'node2' takes at most 1000"), "{why}");
+        assert!(why.contains("'node2' accepts at most 1000"), "{why}");
         assert_eq!(limit.largest().refusal(1000), None);
         limit.set_member_limit("b", "node2", 4 << 20);
-        assert_eq!(limit.largest().bytes, own, "it was made larger");
+        assert_eq!(limit.largest().bytes, own, "node2's limit was raised");
     }
 
     #[test]
@@ -256,7 +263,7 @@ mod tests {
         let why = limit.largest().refusal(ASSUMED_BYTES + 1).unwrap();
         assert!(why.contains("a member at b has not reported"), "{why}");
         limit.set_member_limit("b", "node2", 4 << 20);
-        assert_eq!(limit.largest().refusal(own), None, "all have reported");
+        assert_eq!(limit.largest().refusal(own), None, "all members have reported");
     }
 
     #[test]
@@ -284,8 +291,8 @@ mod tests {
         limit.set_members(&all);
         limit.set_member_limit("a", "node1", 3 << 20);
         limit.set_member_limit("b", "node2", 4 << 20);
-        assert_eq!(limit.largest().bytes, 3 << 20, "it was made larger");
-        // A limit is inherited, so that a member without a report now had sent one to the previous run.
+        assert_eq!(limit.largest().bytes, 3 << 20, "node2's limit was raised");
+        // The inherited limit replaces the default, because the members reported to the previous run.
         let limit = start();
         limit.set_members(&all);
         assert_eq!(limit.largest().bytes, 3 << 20);

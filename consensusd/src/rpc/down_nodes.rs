@@ -1,4 +1,5 @@
-//! Nodes that refuse connections: the evidence for a fast election, which does not wait for the leader's lease to end.
+//! Tracks nodes that refuse connections. This is the evidence for a fast election, which does not wait for the leader's
+//! lease to expire.
 
 use super::peers::PEERS_MAX;
 use crate::rt;
@@ -7,44 +8,45 @@ use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
-/// How long after its start a fast election asks for votes that ignore the lease.
+/// How long after the start of a fast election its vote requests ignore the lease.
 const CAMPAIGN: Duration = Duration::from_millis(300);
 
-/// Nodes that have refused a connection since their last frame, and the fast elections that this node has started because of that.
+/// The nodes that have refused a connection since their last frame, and the fast elections that this node has started
+/// as a result.
 #[derive(Default)]
 pub struct GoneNodes {
-    /// Addresses.
+    /// The addresses that refused a connection.
     refused: Mutex<BTreeSet<String>>,
-    /// By group, until when the election counts as a fast one.
+    /// For each group, the time until which its election counts as a fast election.
     elections: Mutex<BTreeMap<GroupId, Instant>>,
 }
 
 impl GoneNodes {
-    /// Notes that the node at `addr` refused a connection. To be called for each refusal: frames that the node sent before it died may
-    /// arrive after the first one, and clear it.
+    /// Records that the node at `addr` refused a connection. Must be called for every refused connection, because
+    /// frames that the node sent before it died may arrive late and clear the record.
     pub fn connection_refused(&self, addr: &str) {
         let mut refused = self.refused.lock();
         if refused.len() < PEERS_MAX {
             refused.insert(addr.to_owned());
         }
     }
-    /// Forgets all but the members.
+    /// Removes all addresses that do not belong to members.
     pub fn retain(&self, members: &BTreeSet<String>) {
         self.refused.lock().retain(|addr| members.contains(addr));
     }
-    /// Notes that a frame of the node at `addr` came.
+    /// Records that a frame arrived from the node at `addr`.
     pub fn frame_received(&self, addr: &str) {
         self.refused.lock().remove(addr);
     }
-    /// Whether the node at `addr` has refused a connection since its last frame.
+    /// Returns whether the node at `addr` has refused a connection since its last frame.
     pub fn is_gone(&self, addr: &str) -> bool {
         self.refused.lock().contains(addr)
     }
-    /// Notes that this node starts a fast election of a group.
+    /// Records that this node is starting a fast election in a group.
     pub fn start_election(&self, group: GroupId) {
         self.elections.lock().insert(group, rt::now() + CAMPAIGN);
     }
-    /// Whether this node's campaign for a group is a fast election.
+    /// Returns whether this node's campaign in a group is a fast election.
     pub fn is_fast_election(&self, group: GroupId) -> bool {
         self.elections.lock().get(&group).is_some_and(|until| rt::now() < *until)
     }
@@ -62,8 +64,8 @@ mod tests {
         gone.frame_received("a");
         assert!(!gone.is_gone("a"));
         gone.connection_refused("a");
-        assert!(gone.is_gone("a"), "that frame was a late one");
+        assert!(gone.is_gone("a"), "the frame was only a late arrival");
         gone.retain(&BTreeSet::from(["b".to_owned()]));
-        assert!(!gone.is_gone("a"), "it is no member");
+        assert!(!gone.is_gone("a"), "the node is not a member");
     }
 }

@@ -1,6 +1,6 @@
-//! The frames that the consensusd of two nodes exchange, and the requests and responses in them.
+//! The frames exchanged between the consensusd processes of two nodes, and the requests and responses they contain.
 //!
-//! The format is postcard (docs/formats/peer-frames.md). Add variants only at the end.
+//! The encoding is postcard (docs/formats/peer-frames.md). Add variants only at the end.
 
 use super::clock_offsets::ClockEcho;
 use crate::bft_types::attest;
@@ -15,23 +15,24 @@ use mareedb_ipc::wire::lasting::log::{SnapshotChunk, SnapshotMeta};
 use mareedb_ipc::wire::{GroupId, LogPosition, NodeId, RandomId, ReplicaId, Vote};
 use serde::{Deserialize, Serialize};
 
-/// A message of one node's consensusd to another's.
+/// A message from one node's consensusd to another's.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub enum Frame {
-    /// A sign of life, sent regularly.
+    /// A periodic liveness signal.
     Ping {
-        /// Id of the sender's run, drawn at each start of consensusd. Calls to an earlier run get no response any more.
+        /// The sender's run id, generated randomly each time consensusd starts. Calls to an earlier run will never
+        /// receive a response.
         run: u64,
-        /// Set if the sender leads the meta group.
+        /// Set if the sender is the leader of the meta group.
         report: Option<LeaderReport>,
     },
     /// An encoded [`crate::bootstrap::Message`].
     Bootstrap(Bytes),
     /// A request to a replica.
     Request {
-        /// From which replica to which one.
+        /// The sending and receiving replica.
         route: Route,
-        /// Number of the call, which the response repeats.
+        /// The call number, which the response echoes.
         call: u64,
         /// The request.
         request: Request,
@@ -40,66 +41,71 @@ pub enum Frame {
     Response {
         /// The request's route in the opposite direction.
         route: Route,
-        /// Number of the call.
+        /// The call number of the request.
         call: u64,
         /// The response.
         response: Response,
     },
-    /// Sent with each ping while the sender's disk stalls: leadership must not be handed to it.
+    /// Sent with each ping while the sender's disk is stalled. Leadership must not be transferred to the sender.
     DiskStalled,
-    /// The time of the sender's wall clock.
+    /// The sender's wall clock time.
     Clock {
-        /// Milliseconds since 1970.
+        /// Milliseconds since the Unix epoch.
         wall_ms: u64,
-        /// The echo of the receiver's clock; `None`: its time has not come lately.
+        /// The echo of the receiver's clock, or `None` if no reading has arrived recently.
         back: Option<ClockEcho>,
-        /// Whether the sender's clock is ahead of a majority's: leadership must not be handed to it.
+        /// Whether the sender's clock is ahead of a majority. If so, leadership must not be transferred to the sender.
         ahead: bool,
     },
-    /// Sent with each ping: what the sender can take.
+    /// The sender's current limits, sent with each ping.
     Limits {
-        /// Whether leadership may be handed to it: not while it is about to stop, its disk stalls or its storaged is away.
+        /// Whether the sender accepts leadership transfers. It does not while it is shutting down, its disk is stalled
+        /// or its storaged is down.
         leadership: bool,
-        /// Bytes of the largest command that its rings carry.
+        /// The size in bytes of the largest command that fits the sender's rings.
         command_bytes: u64,
     },
-    /// Sent with each ping: an encoded [`crate::messages::node_report::NodeReport`]. Since release 0.2.
+    /// An encoded [`crate::messages::node_report::NodeReport`], sent with each ping. Added in release 0.2.
     Report(Bytes),
-    /// Sent once a second for each group: an encoded [`crate::messages::tamperlock::ChainReport`]. Since level 2.
+    /// An encoded [`crate::messages::tamperlock::ChainReport`], sent once per second for each group. Added in format
+    /// level 2.
     Chain(Bytes),
-    /// `Bootstrap` of a node in BFT mode, so that it forms no cluster with one in Raft mode.
+    /// The BFT-mode equivalent of `Bootstrap`. It is a separate variant so that nodes in different modes never form a
+    /// cluster.
     BftBootstrap(Bytes),
-    /// To a member in BFT mode that has no configuration yet.
+    /// The genesis message for a BFT-mode member that has no configuration yet.
     Founding(Box<SignedFounding>),
-    /// In BFT mode: any of the frames between members but those two (BFT-18).
+    /// Wraps every frame between members in BFT mode, except `BftBootstrap` and `Founding` (BFT-18).
     Authenticated {
-        /// What proves the sender.
+        /// The MAC that authenticates the sender.
         code: [u8; 32],
         /// The encoded frame.
         #[serde(with = "mareedb_ipc::wire::large")]
         frame: Bytes,
     },
-    /// A message of a validator.
+    /// A message from a validator.
     Bft(Message),
-    /// An encoded [`crate::messages::partition_report::Leads`]. Since level 4.
+    /// An encoded [`crate::messages::partition_report::PartitionReports`]. Added in format level 4.
     Leads(Bytes),
 }
 
-/// The meta group's leader sends it to all others, so that each node can show the lags.
+/// A report that the meta group's leader sends to all other nodes, so that each of them can display replication lag.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LeaderReport {
     /// The term in which the sender leads the meta group.
     pub term: u64,
-    /// Age in milliseconds of the oldest entry that each node lacks, over the groups that the sender leads.
+    /// For each node, the age in milliseconds of the oldest entry it is missing, across the groups that the sender
+    /// leads.
     pub lags: Vec<(NodeId, u64)>,
 }
 
-/// The replicas between which a request or a response goes. A request for another cluster or replica is refused: FORM-2, RAFT-5.
+/// The source and destination of a request or response. A request addressed to another cluster or replica is rejected
+/// (FORM-2, RAFT-5).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Route {
-    /// Id of the cluster that both belong to.
+    /// The id of the cluster that both replicas belong to.
     pub cluster: RandomId,
-    /// The group that both belong to.
+    /// The group that both replicas belong to.
     pub group: GroupId,
     /// The sender's replica.
     pub from: ReplicaId,
@@ -107,35 +113,36 @@ pub struct Route {
     pub to: ReplicaId,
 }
 impl Route {
-    /// The route of the response.
+    /// Returns the route in the opposite direction, for the response.
     pub fn back(self) -> Route {
         Route { from: self.to, to: self.from, ..self }
     }
 }
 
-/// Requests of a stream that may be without a response, for sender and receiver. Further entries wait in the sender's log, not in rings and
-/// queues.
+/// The maximum number of in-flight requests per stream, enforced by both sender and receiver. Further entries wait in
+/// the sender's log rather than in rings and queues.
 pub(crate) const UNANSWERED_MAX: usize = 64;
 
 /// A request to a replica.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub enum Request {
-    /// An append outside of a stream: heartbeats.
+    /// An `AppendEntries` request outside a stream, used for heartbeats.
     Append(AppendRequest),
-    /// The next append of a stream. A gap, a repetition, or more than 64 of them without a response end the stream.
+    /// The next `AppendEntries` request of a stream. A gap, a duplicate or more than 64 in-flight requests close the
+    /// stream.
     Stream {
-        /// Id of the stream: the number of its call.
+        /// The stream id, which is its call number.
         stream: u64,
-        /// Number of the append within the stream, from 0.
+        /// The sequence number within the stream, starting at 0.
         sequence: u64,
-        /// The append.
+        /// The `AppendEntries` request.
         request: AppendRequest,
     },
-    /// Asks for a vote.
+    /// Requests a vote.
     Vote(VoteRequest),
-    /// Asks whether a vote would be granted.
+    /// Queries whether a vote would be granted.
     PreVote(VoteRequest),
-    /// Hands leadership over.
+    /// Transfers leadership.
     Transfer {
         /// The leader's vote.
         from: Vote,
@@ -144,42 +151,45 @@ pub enum Request {
         /// The last entry that the new leader's log must hold.
         last: Option<LogPosition>,
     },
-    /// A part of a snapshot; the last one has `finish`.
+    /// A snapshot chunk. The last chunk has `finish` set.
     Snapshot {
         /// Id of the installation.
         install: RandomId,
-        /// Number of the part, from 0.
+        /// The chunk number, starting at 0.
         number: u64,
-        /// Entries of the tree.
+        /// The tree entries in this chunk.
         chunk: SnapshotChunk,
-        /// The leader's vote and what the snapshot holds, on the last part.
+        /// The leader's vote and the snapshot metadata. Set only on the last chunk.
         finish: Option<(Vote, SnapshotMeta)>,
     },
-    /// Asks whether the leader's node has refused the receiver's connection, too. Changes nothing.
+    /// Queries whether the leader's node has also refused the receiver's connection. Has no side effects.
     LeaderGone {
         /// The leader's replica.
         leader: ReplicaId,
-        /// The term in which it leads.
+        /// The leader's term.
         term: u64,
     },
-    /// Asks for a vote in a fast election: a voter whose connection was refused, too, ignores the lease.
+    /// Requests a vote in a fast election. A voter whose own connection to the leader was refused ignores the lease.
     FastVote(VoteRequest),
-    /// Asks for a stream's last response again. It is sent on the same lane as the stream's requests, behind them.
+    /// Requests a stream's last response again. It follows the stream's requests on the same channel.
     Progress {
         /// Id of the stream.
         stream: u64,
-        /// How many requests were sent on it.
+        /// The number of requests sent on the stream.
         sent: u64,
     },
-    /// About the group's chain. Since level 2.
+    /// A request about the group's chain. Added in format level 2.
     Chain(ChainRequest),
-    /// Asks a validator to attest a read.
+    /// Requests that a validator attest a read.
     Attest(attest::Question),
-    /// Of the coordinator to a partition's leader, which answers `Taken`. Since level 4.
+    /// A membership change, sent by the coordinator to a partition's leader, which responds with `Accepted`. Added in
+    /// format level 4.
     Members {
-        /// The entry of the membership that the coordinator has looked at. With any other one nothing is done.
+        /// The membership entry on which the coordinator based the change. If the current one differs, nothing is
+        /// changed.
         since: LogPosition,
-        /// The next membership. `None`: the leader only confirms that this one is committed, and the last.
+        /// The new membership. If `None`, the leader only confirms that the entry at `since` is committed and is the
+        /// latest configuration.
         to: Option<Membership>,
     },
 }
@@ -187,42 +197,42 @@ pub enum Request {
 /// A response to a request.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub enum Response {
-    /// To `Append`.
+    /// The response to `Append`.
     Append(AppendResponse),
-    /// To `Stream`, from or to a node of release 0.1.
+    /// The response to `Stream` if either node runs release 0.1.
     Stream(Appended),
-    /// To `Vote`, `PreVote` and `FastVote`.
+    /// The response to `Vote`, `PreVote` and `FastVote`.
     Vote(VoteResponse),
-    /// To `Transfer`.
+    /// The response to `Transfer`.
     Transfer(Result<(), TransferError>),
-    /// To a part of a `Snapshot` that is not the last, and to `Members`.
+    /// The response to `Members` and to every `Snapshot` chunk except the last.
     Taken,
-    /// To the last part of a `Snapshot`: the receiver's vote.
+    /// The response to the last `Snapshot` chunk, containing the receiver's vote.
     Installed(Vote),
-    /// The request has not reached the replica, or failed there.
+    /// The request did not reach the replica, or failed there.
     Refused(String),
-    /// To `LeaderGone`.
+    /// The response to `LeaderDown`.
     LeaderGone {
-        /// Whether the leader's node has refused the receiver's connection.
+        /// Whether the leader's node has refused the responder's connection.
         confirmed: bool,
-        /// The last entry of its log.
+        /// The last entry of the responder's log.
         last: Option<LogPosition>,
-        /// Whether it is fit to lead: of logs that end alike, a fit replica's wins.
+        /// Whether the responder is fit to lead. This breaks ties between equally up-to-date logs.
         fit: bool,
-        /// Name of its node.
+        /// The name of the responder's node.
         name: String,
     },
-    /// To `Stream` since release 0.2; to `Progress` the last one again.
+    /// The response to `Stream` since release 0.2. The latest one is resent in response to `Progress`.
     Numbered {
-        /// Number of the append within the stream.
+        /// The sequence number of the append within the stream.
         sequence: u64,
-        /// The result of this append and of all before it.
+        /// The cumulative result of this append and all earlier ones.
         result: Appended,
     },
-    /// To `Progress`: all appends have come, and there is no response yet.
+    /// The response to `Progress` if all appends have arrived but none has completed yet.
     Pending,
-    /// To `Chain`.
+    /// The response to `Chain`.
     Chain(ChainResponse),
-    /// To `Attest`.
+    /// The response to `Attest`.
     Attest(attest::Answer),
 }

@@ -1,9 +1,10 @@
-//! Peer RPC: requests to other nodes' consensusd. Numbers calls, matches responses, and fails calls whose connection is lost.
+//! Peer RPC, which sends requests to the consensusd of other nodes. It numbers calls, matches responses to them, and
+//! fails calls whose connection is lost.
 //!
-//! The numbers start at a random place in each run, so that a response to a call of the previous run matches none; and a response counts only
-//! if it comes from the replica that was asked.
+//! Call numbers start at a random value in each run, so that a response to a call from the previous run matches
+//! nothing. A response is accepted only from the replica to which the request was sent.
 //!
-//! Ordering: frames to one peer go out in the order of the calls, and its responses come in the order in which it sent them.
+//! Frames to a peer are sent in call order, and its responses arrive in the order in which it sent them.
 
 pub mod addresses;
 mod authenticated;
@@ -32,36 +33,36 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::sync::{Semaphore, mpsc, oneshot};
 
-/// Responses of a stream that may wait to be taken: those to its requests, and some that were asked for again.
+/// The capacity of a stream's response queue: one response per in-flight request, plus space for resent responses.
 const RESPONSES_MAX: usize = 2 * UNANSWERED_MAX;
 
-/// The bulk connection normally follows the peer connection within this time.
+/// The time within which the bulk connection is normally established after the peer connection.
 const BULK_CONNECT: Duration = Duration::from_secs(1);
 
-/// Why a call has no response.
+/// The reason a call failed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum RpcError {
     /// The peer is not connected.
     #[error("{0} is not connected")]
     Disconnected(String),
     /// The connection broke, or the peer's consensusd has restarted.
-    #[error("the connection with {0} was lost")]
+    #[error("the connection to {0} was lost")]
     Broken(String),
     /// The outbox to the peers is full.
-    #[error("too much waits to be sent")]
+    #[error("the send queue is full")]
     Full,
-    /// The frame never fits its ring.
+    /// The frame exceeds the maximum message size of its ring.
     #[error("a frame of {0} bytes is too large for its ring")]
     TooLarge(usize),
-    /// The peer refused the request.
-    #[error("refused: {0}")]
+    /// The peer rejected the request.
+    #[error("rejected: {0}")]
     Refused(String),
-    /// The peer is connected, but no frame of its consensusd comes.
-    #[error("consensusd behind {0} is silent")]
+    /// The peer is connected, but its consensusd is not sending frames.
+    #[error("consensusd at {0} is not responding")]
     Silent(String),
 }
 
-/// All open calls of this process.
+/// The peer RPC client, which tracks all pending calls of this process.
 pub struct PeerRpc {
     peer: Arc<Outbox>,
     bulk: Arc<Outbox>,
@@ -76,15 +77,16 @@ pub struct PeerRpc {
 struct Inner {
     last_call: u64,
     calls: BTreeMap<u64, Call>,
-    /// Addresses whose peer connection is down. Frames to an unknown address are sent: gatewayd reports what it could not send.
+    /// Addresses whose peer connection is down. Frames to an unknown address are still sent, because gatewayd reports
+    /// delivery failures.
     down: BTreeSet<String>,
     runs: BTreeMap<String, u64>,
     snapshot_permits: BTreeMap<String, Arc<Semaphore>>,
-    /// Addresses whose bulk connection is down, and since when it could have been up.
+    /// Addresses whose bulk connection is down, each with the earliest time at which it could have connected.
     bulk_down: BTreeMap<String, Instant>,
-    /// Addresses of nodes that number the responses of streams (since 0.2).
+    /// Addresses of nodes that send numbered stream responses (release 0.2 and later).
     numbering: BTreeSet<String>,
-    /// When the last frame came, or else when the first stream was opened.
+    /// When the last frame arrived from each address or, if none has, when the first stream to it was opened.
     received: BTreeMap<String, Instant>,
 }
 
@@ -94,7 +96,8 @@ impl Inner {
         received.is_some_and(|at| rt::now().saturating_duration_since(*at) > limit)
     }
 
-    /// The lane for large frames: bulk, if that connection is up or about to be.
+    /// Returns the channel for large frames: the bulk channel if it is connected or about to be, otherwise the peer
+    /// channel.
     fn bulk_way(&self, addr: &str) -> Way {
         let is_new = |since: &Instant| rt::now().saturating_duration_since(*since) < BULK_CONNECT;
         if self.bulk_down.get(addr).is_none_or(is_new) { Way::Bulk } else { Way::Peer }
@@ -122,18 +125,18 @@ impl From<Refusal> for RpcError {
     }
 }
 
-/// A frame as gatewayd takes it.
+/// Wraps a frame in a message for gatewayd.
 fn envelope(addr: &str, frame: &Frame) -> Encoded {
     let message = PeerOut::Frame {
         addr: addr.to_owned(),
-        // Its last field, so that entries go from where they lie into the ring.
+        // This last field is filled in below, so that entries are copied directly into the ring.
         frame: Bytes::new(),
     };
     Encoded::of(&message).with_last(Encoded::of(frame))
 }
 
 impl PeerRpc {
-    /// RPC over the outboxes of the peer lane and the bulk lane.
+    /// Creates a client that sends through the outboxes of the peer channel and the bulk channel.
     pub fn new(peer: Arc<Outbox>, bulk: Arc<Outbox>, command_limit: CommandLimit) -> Arc<PeerRpc> {
         Arc::new(PeerRpc {
             peer,
@@ -143,8 +146,8 @@ impl PeerRpc {
             command_limit,
             link_keys: Mutex::default(),
             inner: Mutex::new(Inner {
-                // Far from the numbers of the previous run, and from where numbers end.
-                last_call: u64::try_from(RandomId::draw().0 >> 65).expect("63 bits"),
+                // Start far from the previous run's call numbers, and far from overflow.
+                last_call: u64::try_from(RandomId::draw().0 >> 65).expect("a 63-bit value fits in u64"),
                 calls: BTreeMap::new(),
                 down: BTreeSet::new(),
                 runs: BTreeMap::new(),
@@ -156,12 +159,12 @@ impl PeerRpc {
         })
     }
 
-    /// Sends a frame that has no response; it is dropped when there is no connection or no room.
+    /// Sends a one-way frame. The frame is dropped if there is no connection or the outbox is full.
     pub fn send(&self, addr: &str, frame: &Frame) {
         self.send_on(Way::Peer, addr, frame);
     }
 
-    /// [`PeerRpc::send`] on this lane.
+    /// Like [`PeerRpc::send`], but uses the given channel.
     pub fn send_on(&self, way: Way, addr: &str, frame: &Frame) {
         let _ = self.push(way, addr, frame);
     }
@@ -183,12 +186,12 @@ impl PeerRpc {
         Ok(self.outbox(way).try_push_encoded(envelope(addr, frame))?)
     }
 
-    /// Sends a request, and waits for its response.
+    /// Sends a request and waits for the response.
     ///
-    /// Cancellation: the response is dropped when it comes.
+    /// If this future is cancelled, the response is discarded on arrival.
     ///
     /// # Errors
-    /// There is no response, and will be none.
+    /// Returns an error if the request cannot be sent, the connection is lost, or the peer rejects the request.
     pub async fn call(&self, way: Way, addr: &str, route: Route, request: Request) -> Result<Response, RpcError> {
         let (reply, response) = oneshot::channel();
         let call = self.add_call(way, addr, route, Reply::Once(reply))?;
@@ -202,38 +205,38 @@ impl PeerRpc {
         }
     }
 
-    /// The lane for a snapshot to `addr`: bulk, if there is such a connection.
+    /// Returns the channel for sending a snapshot to `addr`, which is the bulk channel if it is available.
     pub fn bulk_way(&self, addr: &str) -> Way {
         self.inner.lock().bulk_way(addr)
     }
 
-    /// Where the members are.
+    /// Returns the members' addresses.
     pub fn addresses(&self) -> &Addresses {
         &self.addresses
     }
 
-    /// Nodes that refuse connections.
+    /// Returns the nodes that refuse connections.
     pub fn gone_nodes(&self) -> &GoneNodes {
         &self.gone_nodes
     }
 
-    /// Bytes of the largest message on the peer lane, what surrounds a frame included.
+    /// Returns the maximum message size on the peer channel in bytes, including the frame's envelope.
     pub fn message_max(&self) -> usize {
         self.peer.message_max()
     }
 
-    /// The limit on the size of commands, by the rings of all members.
+    /// Returns the command size limit, which depends on the rings of all members.
     pub fn command_limit(&self) -> &CommandLimit {
         &self.command_limit
     }
 
-    /// Opens a call with many requests and responses. It ends when too many responses wait.
+    /// Opens a streaming call. The stream is closed if too many responses are queued.
     ///
-    /// Its requests take the bulk lane, so that heartbeats need not wait for them. Without a bulk connection, or to a release before 0.2, they
-    /// take the peer lane.
+    /// Requests use the bulk channel so that they do not delay heartbeats. They fall back to the peer channel if there
+    /// is no bulk connection or the peer is older than release 0.2.
     ///
     /// # Errors
-    /// The peer is not connected, or its consensusd was silent for longer than `silence`.
+    /// Returns an error if the peer is not connected or its consensusd has sent nothing for longer than `silence`.
     pub fn open_stream(
         self: &Arc<Self>,
         addr: &str,
@@ -267,16 +270,16 @@ impl PeerRpc {
         Ok(call)
     }
 
-    /// Takes a response to the call of this number.
+    /// Delivers a response to the call with the given number.
     pub fn response_received(&self, route: Route, call: u64, response: Response) {
         let mut inner = self.inner.lock();
         let expected = |call: &Call| {
             let asked = call.route;
-            // FORM-2, RAFT-5: the replica that was asked, and none else.
+            // FORM-2, RAFT-5: accept a response only from the replica to which the request was sent.
             (asked.cluster, asked.group, asked.to, asked.from) == (route.cluster, route.group, route.from, route.to)
         };
         if inner.calls.get(&call).is_some_and(|call| !expected(call)) {
-            tracing::warn!(?route, "a response of a replica that was not asked is dropped");
+            tracing::warn!(?route, "dropped a response from an unexpected replica");
             return;
         }
         match inner.calls.get(&call).map(|call| &call.reply) {
@@ -286,7 +289,8 @@ impl PeerRpc {
                     Response::Refused(why) => Err(RpcError::Refused(why)),
                     response => Ok(response),
                 };
-                // There is room for the responses to all requests: a peer that sends more is faulty, and its stream ends.
+                // The queue can hold the responses to all requests. A peer that sends more is faulty, so its stream is
+                // closed.
                 if reply.try_send(result).is_err() || ended {
                     inner.calls.remove(&call);
                 }
@@ -296,12 +300,12 @@ impl PeerRpc {
                     let _ = reply.send(Ok(response));
                 }
             }
-            // The call was given up, or is one of the previous run.
+            // The call was cancelled or belongs to the previous run.
             None => {}
         }
     }
 
-    /// The peer connection to `addr` is up, where `peer` answers.
+    /// Records that the peer connection to `addr` is up. `peer` is the hello received from that address.
     pub fn peer_up(&self, addr: &str, peer: &PeerHello) {
         let mut inner = self.inner.lock();
         inner.down.remove(addr);
@@ -316,14 +320,14 @@ impl PeerRpc {
         }
     }
 
-    /// Ends streams on the peer lane, so that new ones take the bulk lane: they would last as long as the
-    /// connection.
+    /// Closes the streams on the peer channel, so that they are reopened on the bulk channel. Otherwise they would stay
+    /// open as long as the connection.
     fn end_streams_on_peer_lane(&self, addr: &str) {
         let is_stream = |call: &Call| matches!(call.reply, Reply::Stream(_));
         self.fail_where(|call| call.addr == addr && call.way == Way::Peer && is_stream(call));
     }
 
-    /// A frame of the member at `addr` came.
+    /// Records that a frame arrived from the member at `addr`.
     pub fn frame_received(&self, addr: &str) {
         let received = &mut self.inner.lock().received;
         match received.get_mut(addr) {
@@ -332,10 +336,10 @@ impl PeerRpc {
         }
     }
 
-    /// The peer connection to `addr` is down: its calls fail, and those on the bulk lane go on.
+    /// Records that the peer connection to `addr` is down, and fails its calls. Calls on the bulk channel continue.
     pub fn peer_down(&self, addr: &str) {
         let mut inner = self.inner.lock();
-        // Before there is a cluster anybody may have addresses dialled.
+        // Bound the set, because any sender can cause addresses to be dialled before the cluster is formed.
         if inner.down.len() < PEERS_MAX {
             inner.down.insert(addr.to_owned());
         }
@@ -343,7 +347,7 @@ impl PeerRpc {
         self.fail_calls(addr, Way::Peer);
     }
 
-    /// The bulk connection to `addr` is up.
+    /// Records that the bulk connection to `addr` is up.
     pub fn bulk_up(&self, addr: &str) {
         let mut inner = self.inner.lock();
         if inner.bulk_down.remove(addr).is_some() && inner.numbering.contains(addr) {
@@ -352,7 +356,7 @@ impl PeerRpc {
         }
     }
 
-    /// The bulk connection to `addr` is down: its calls fail.
+    /// Records that the bulk connection to `addr` is down, and fails its calls.
     pub fn bulk_down(&self, addr: &str) {
         let mut inner = self.inner.lock();
         if inner.bulk_down.len() < PEERS_MAX {
@@ -363,10 +367,11 @@ impl PeerRpc {
         self.fail_calls(addr, Way::Bulk);
     }
 
-    /// Bounds the snapshots that go to a node at once: each takes memory there.
+    /// Returns the semaphore that limits concurrent snapshot transfers to a node. Each transfer uses memory on the
+    /// receiver.
     ///
     /// # Errors
-    /// The connection is down.
+    /// Returns an error if the connection is down.
     pub fn snapshot_permits(&self, addr: &str) -> Result<Arc<Semaphore>, RpcError> {
         const AT_ONCE: usize = 4;
         let mut inner = self.inner.lock();
@@ -376,7 +381,7 @@ impl PeerRpc {
         Ok(inner.snapshot_permits.entry(addr.to_owned()).or_insert_with(|| Arc::new(Semaphore::new(AT_ONCE))).clone())
     }
 
-    /// Forgets all addresses but these, once the cluster is formed.
+    /// Removes the state of all addresses except `targets`. Called once the cluster is formed.
     pub fn retain(&self, targets: &BTreeSet<String>) {
         let mut inner = self.inner.lock();
         inner.down.retain(|addr| targets.contains(addr));
@@ -389,17 +394,18 @@ impl PeerRpc {
         self.gone_nodes.retain(targets);
     }
 
-    /// Fails the calls to `addr` on one lane: a frame was dropped, or the connection broke.
+    /// Fails the calls to `addr` on one channel, after a frame was dropped or the connection broke.
     pub fn fail_calls(&self, addr: &str, way: Way) {
         self.fail_where(|call| call.addr == addr && call.way == way);
     }
 
-    /// Fails all calls: a gatewayd that has restarted may have lost requests and responses.
+    /// Fails all calls, because a restarted gatewayd may have lost requests and responses.
     pub fn gateway_restarted(&self) {
         self.fail_where(|_| true);
     }
 
-    /// Sets the run of a member's consensusd. A new one has forgotten the calls to the previous one, which fail.
+    /// Records the run id of a member's consensusd. If the id has changed, pending calls fail, because the new run does
+    /// not know about them.
     pub fn set_run(&self, addr: &str, run: u64) {
         let before = self.inner.lock().runs.insert(addr.to_owned(), run);
         if before.is_some_and(|before| before != run) {
@@ -418,7 +424,7 @@ impl PeerRpc {
             let error = Err(RpcError::Broken(call.addr));
             match call.reply {
                 Reply::Once(reply) => drop(reply.send(error)),
-                // Without room the channel's end shows it.
+                // If the queue is full, closing it signals the failure instead.
                 Reply::Stream(reply) => drop(reply.try_send(error)),
             }
         }
@@ -435,26 +441,26 @@ pub struct StreamCall {
     way: Way,
 }
 impl StreamCall {
-    /// The stream's id, which its requests carry.
+    /// Returns the stream id, which every request carries.
     pub fn id(&self) -> u64 {
         self.call
     }
-    /// The replica that gets the requests.
+    /// Returns the replica that receives the requests.
     pub fn receiver(&self) -> ReplicaId {
         self.route.to
     }
-    /// Whether no frame at all has come from the receiver's consensusd for longer than `limit`.
+    /// Returns whether the receiver's consensusd has sent no frame of any kind for longer than `limit`.
     pub fn is_silent(&self, limit: Duration) -> bool {
         self.rpc.inner.lock().is_silent(&self.addr, limit)
     }
-    /// Whether the responses are numbered, so that the last one can be asked for again.
+    /// Returns whether responses are numbered, in which case the last one can be requested again.
     pub fn is_numbered(&self) -> bool {
         self.is_numbered
     }
     /// Sends the next request.
     ///
     /// # Errors
-    /// The connection was lost, or the outbox is full.
+    /// Returns an error if the connection was lost or the outbox is full.
     pub fn send(&self, request: Request) -> Result<(), RpcError> {
         if !self.rpc.inner.lock().calls.contains_key(&self.call) {
             return Err(RpcError::Broken(self.addr.clone()));
@@ -469,7 +475,7 @@ impl Drop for StreamCall {
     }
 }
 
-/// Removes a call that was answered or cancelled.
+/// A guard that removes a call once it has completed or been cancelled.
 struct ForgetCall<'a> {
     rpc: &'a PeerRpc,
     call: u64,
@@ -486,7 +492,7 @@ mod tests {
     use crate::testing;
     use mareedb_ipc::testing::NodeInProcess;
 
-    /// A stream on the peer lane would last as long as the connection.
+    /// Otherwise a stream would stay on the peer channel as long as the connection.
     #[test]
     fn streams_take_the_bulk_lane_as_soon_as_it_is_connected() {
         let node = NodeInProcess::small("{}");
@@ -496,21 +502,21 @@ mod tests {
         let (early, mut responses) = open();
         assert_eq!((early.way, early.is_numbered), (Way::Peer, false));
         rpc.peer_up("a", &peer);
-        let end = responses.try_recv().expect("it ends when more is known");
+        let end = responses.try_recv().expect("the stream should close once the peer's release is known");
         assert_eq!(end.err(), Some(RpcError::Broken("a".into())));
         rpc.bulk_down("a");
         let (soon, _responses) = open();
         assert_eq!((soon.way, soon.is_numbered), (Way::Bulk, true));
         let long_ago = rt::now().checked_sub(BULK_CONNECT);
         let since = |at| rpc.inner.lock().bulk_down.insert("a".into(), at);
-        since(long_ago.expect("this machine runs for longer"));
+        since(long_ago.expect("the uptime should exceed the grace period"));
         let (meanwhile, mut responses) = open();
         assert_eq!(meanwhile.way, Way::Peer, "there is no bulk connection");
         rpc.bulk_up("a");
-        assert!(responses.try_recv().is_ok(), "there is one now");
+        assert!(responses.try_recv().is_ok(), "the stream closes once the bulk connection is up");
         since(long_ago.unwrap());
         rpc.peer_up("a", &peer);
-        assert_eq!(open().0.way, Way::Bulk, "the peer connection is new, too");
+        assert_eq!(open().0.way, Way::Bulk, "a new peer connection restarts the grace period");
     }
 
     #[test]
@@ -522,7 +528,7 @@ mod tests {
         (0..RESPONSES_MAX).for_each(|_| respond());
         assert!(responses.try_recv().is_ok());
         respond();
-        assert_eq!(responses.len(), RESPONSES_MAX, "one was taken");
+        assert_eq!(responses.len(), RESPONSES_MAX, "one response was consumed");
         respond();
         (0..RESPONSES_MAX).for_each(|_| assert!(responses.try_recv().is_ok()));
         let end = responses.try_recv().err();

@@ -1,4 +1,4 @@
-//! The other nodes: whether they are online and fit to lead, how far they lag.
+//! Tracks whether the other nodes are online and fit to lead, and how far they lag.
 
 use crate::messages::node_report::NodeReport;
 use mareedb_ipc::wire::lasting::hello::PeerHello;
@@ -6,45 +6,47 @@ use mareedb_ipc::wire::peer::DownReason;
 use mareedb_ipc::wire::{GroupId, NodeId, RandomId};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-/// A node that has sent no frame for so long counts as offline: a dead one is shown within 2 s.
+/// The time without frames after which a node counts as offline. A dead node is thus reported within 2 s.
 pub const OFFLINE_MS: u64 = 1_500;
 
-/// So many addresses are remembered at most. A cluster has far fewer; but before it is formed anybody may name some.
+/// The maximum number of tracked addresses. A cluster has far fewer, but any sender can announce addresses before the
+/// cluster is formed.
 pub const PEERS_MAX: usize = 256;
 
-/// State of the node that is dialled at one address.
+/// The state of the node at one dialled address.
 #[derive(Debug, Default)]
 pub struct Peer {
-    /// The last hello that it sent.
+    /// The peer's last hello.
     pub hello: Option<PeerHello>,
     /// Whether the outgoing stream is up.
     pub up: bool,
     /// Why the outgoing stream is down.
     pub down_reason: Option<DownReason>,
-    /// What it last said of itself.
+    /// The peer's last report about itself.
     pub report: Option<NodeReport>,
-    /// When it did.
+    /// When the last report arrived.
     pub reported_at: u64,
-    /// When its last frame came.
+    /// When the last frame arrived.
     pub received_at: Option<u64>,
-    /// Whether the run of the node that sent that frame has ended: it refuses connections, or another run answers.
+    /// Whether the run that sent the last frame has exited: the node refuses connections, or a different run responds.
     has_ended: bool,
     stalled_at: Option<u64>,
     clock_ahead: bool,
-    /// Whether it takes no leadership.
+    /// Whether the peer declines leadership transfers.
     declines: bool,
 }
 
-/// All peers, by address. Times are milliseconds of one monotonic clock.
+/// All peers, by address. Times are in milliseconds on a single monotonic clock.
 #[derive(Debug, Default)]
 pub struct Peers {
     by_addr: BTreeMap<String, Peer>,
-    /// The last report of the meta group's leader: its term, when it came, lags.
+    /// The last report from the meta group's leader: its term, its arrival time and the lag of each node.
     report: Option<(u64, u64, BTreeMap<NodeId, u64>)>,
 }
 
 impl Peers {
-    /// The peer at `addr`. When there are too many, the one that was silent for the longest is forgotten.
+    /// Returns the peer at `addr`, inserting it if necessary. If the table is full, the peer that has been silent the
+    /// longest is evicted.
     fn peer(&mut self, addr: &str) -> &mut Peer {
         if !self.by_addr.contains_key(addr) && self.by_addr.len() >= PEERS_MAX {
             let silent = self.by_addr.iter();
@@ -55,38 +57,39 @@ impl Peers {
         }
         self.by_addr.entry(addr.to_owned()).or_default()
     }
-    /// Forgets all but the members, once the cluster is formed.
+    /// Removes all peers that are not members. Called once the cluster is formed.
     pub fn retain(&mut self, members: &BTreeSet<String>) {
         self.by_addr.retain(|addr, _| members.contains(addr));
     }
-    /// The stream to `addr` is up.
+    /// Records that the stream to `addr` is up.
     pub fn up(&mut self, addr: &str, hello: PeerHello) {
         let peer = self.peer(addr);
-        // A restarted node is online once it sends frames as a member: it may be refused, or another node.
+        // A restarted node counts as online only once it sends frames as a member, because it may be rejected or be a
+        // different node.
         let before = peer.hello.as_ref();
         let has_restarted = before.is_some_and(|before| before.start != hello.start);
         peer.has_ended |= has_restarted;
         if has_restarted {
-            // It may run another release by now.
+            // The node may now be running a different release.
             peer.report = None;
         }
         peer.up = true;
         peer.down_reason = None;
         peer.hello = Some(hello);
     }
-    /// The stream to `addr` is down.
+    /// Records that the stream to `addr` is down.
     pub fn down(&mut self, addr: &str, why: DownReason) {
         let peer = self.peer(addr);
         peer.up = false;
-        // Who is about to stop has said so.
+        // A node that is shutting down declines leadership first.
         peer.has_ended |= why == DownReason::Refused || peer.declines;
         peer.down_reason = Some(why);
     }
-    /// Why the stream to `addr` is down; `None`: it is up, or was never tried.
+    /// Returns why the stream to `addr` is down, or `None` if it is up or was never attempted.
     pub fn down_reason(&self, addr: &str) -> Option<DownReason> {
         self.by_addr.get(addr).and_then(|peer| peer.down_reason)
     }
-    /// A frame came: of a member, once there is a cluster.
+    /// Records that a frame arrived. Once the cluster is formed, this is called only for members.
     pub fn frame_received(&mut self, addr: &str, hello: &PeerHello, now: u64) {
         let peer = self.peer(addr);
         peer.received_at = Some(now);
@@ -95,91 +98,92 @@ impl Peers {
             peer.hello = Some(hello.clone());
         }
     }
-    /// Takes a peer's report, which it sends with each ping.
+    /// Stores the report that a peer sends with each ping.
     pub fn set_node_report(&mut self, addr: &str, report: NodeReport, now: u64) {
         let peer = self.peer(addr);
         peer.report = Some(report);
         peer.reported_at = now;
     }
-    /// A peer reports a stalled disk, which it does with each ping.
+    /// Records that a peer has reported a stalled disk. The peer repeats this with each ping.
     pub fn set_disk_stalled(&mut self, addr: &str, now: u64) {
         self.peer(addr).stalled_at = Some(now);
     }
-    /// Whether the peer has reported a stalled disk lately.
+    /// Returns whether the peer has recently reported a stalled disk.
     pub fn is_disk_stalled(&self, addr: &str, now: u64) -> bool {
         let reported = self.by_addr.get(addr).and_then(|peer| peer.stalled_at);
         reported.is_some_and(|at| now.saturating_sub(at) < OFFLINE_MS / 2)
     }
-    /// Sets whether a peer's clock is ahead of a majority's.
+    /// Sets whether a peer's clock is ahead of a majority of the nodes.
     pub fn set_clock_ahead(&mut self, addr: &str, ahead: bool) {
         self.peer(addr).clock_ahead = ahead;
     }
-    /// Sets whether a peer refuses to take leadership.
+    /// Sets whether a peer declines leadership transfers.
     pub fn set_declines(&mut self, addr: &str, declines: bool) {
         self.peer(addr).declines = declines;
     }
-    /// Whether the peer would take leadership at once, whatever its clock shows.
+    /// Returns whether the peer could accept leadership immediately, ignoring its clock.
     pub fn takes_leadership(&self, addr: &str, now: u64) -> bool {
         let declines = self.by_addr.get(addr).is_some_and(|peer| peer.declines);
         self.is_online(addr, now) && !self.is_disk_stalled(addr, now) && !declines
     }
-    /// Whether the peer's clock is ahead of a majority's, by its last report.
+    /// Returns whether the peer last reported that its clock is ahead of a majority of the nodes.
     pub fn is_clock_ahead(&self, addr: &str) -> bool {
         self.by_addr.get(addr).is_some_and(|peer| peer.clock_ahead)
     }
-    /// Whether the peer would take leadership at once, with a clock that is right.
+    /// Returns whether the peer could accept leadership immediately and its clock is not ahead.
     pub fn is_fit_to_lead(&self, addr: &str, now: u64) -> bool {
         self.takes_leadership(addr, now) && !self.is_clock_ahead(addr)
     }
-    /// Takes a leader's report; one of an older term is ignored.
+    /// Stores a leader's report, unless it is from an older term.
     pub fn set_report(&mut self, term: u64, lags: Vec<(NodeId, u64)>, now: u64) {
         if self.report.as_ref().is_none_or(|(known, ..)| *known <= term) {
             self.report = Some((term, now, lags.into_iter().collect()));
         }
     }
-    /// Nodes whose outgoing stream is up: the dialled address, and the incarnation.
+    /// Returns the dialled address and incarnation of each node whose outgoing stream is up.
     pub fn connected(&self) -> impl Iterator<Item = (&str, RandomId)> {
         self.by_addr.iter().filter_map(|(addr, peer)| {
             let hello = peer.hello.as_ref().filter(|_| peer.up)?;
             Some((addr.as_str(), hello.identity.incarnation))
         })
     }
-    /// The peer at `addr`, if it is known.
+    /// Returns the peer at `addr`, if it is known.
     pub fn get(&self, addr: &str) -> Option<&Peer> {
         self.by_addr.get(addr)
     }
-    /// Milliseconds since a peer's last frame.
+    /// Returns the milliseconds since a peer's last frame.
     pub fn silence(&self, addr: &str, now: u64) -> Option<u64> {
         Some(now.saturating_sub(self.by_addr.get(addr)?.received_at?))
     }
-    /// Whether the node with this data directory answers at `addr`.
+    /// Returns whether the node connected at `addr` has the given incarnation.
     pub fn answers(&self, addr: &str, incarnation: RandomId) -> bool {
         let peer = self.by_addr.get(addr).filter(|peer| peer.up);
         let hello = peer.and_then(|peer| peer.hello.as_ref());
         hello.is_some_and(|hello| hello.identity.incarnation == incarnation)
     }
-    /// Whether a node with another data directory answers at `addr`.
+    /// Returns whether a node with a different incarnation is connected at `addr`.
     pub fn is_taken(&self, addr: &str, incarnation: RandomId) -> bool {
         let peer = self.by_addr.get(addr).filter(|peer| peer.up);
         let hello = peer.and_then(|peer| peer.hello.as_ref());
         hello.is_some_and(|hello| hello.identity.incarnation != incarnation)
     }
-    /// Whether `start` is the run of the node that last answered at `addr`.
+    /// Returns whether `start` is the run id of the node that last responded at `addr`.
     pub fn is_run(&self, addr: &str, start: RandomId) -> bool {
         let hello = self.by_addr.get(addr).and_then(|peer| peer.hello.as_ref());
         hello.is_some_and(|hello| hello.start == start)
     }
-    /// Whether a frame of the peer came lately, and its node has not ended since.
+    /// Returns whether the peer has sent a frame recently and has not exited since.
     pub fn is_online(&self, addr: &str, now: u64) -> bool {
         let has_ended = self.by_addr.get(addr).is_some_and(|peer| peer.has_ended);
         !has_ended && self.silence(addr, now).is_some_and(|silence| silence < OFFLINE_MS)
     }
-    /// A node's lag in milliseconds, by a report that is not old.
+    /// Returns a node's lag in milliseconds, if a recent report includes it.
     pub fn lag(&self, node: NodeId, now: u64) -> Option<u64> {
         let (_, at, lags) = self.report.as_ref()?;
         (now.saturating_sub(*at) < OFFLINE_MS).then(|| lags.get(&node).copied())?
     }
-    /// Addresses whose nodes reject this one, if none accepts it: then this node is wrong, and not one stray peer.
+    /// Returns the addresses of the nodes that reject this node, provided that none accepts it. In that case the fault
+    /// lies with this node rather than with a single stray peer.
     pub fn rejected_by(&self) -> Vec<&str> {
         if self.by_addr.values().any(|peer| peer.up) {
             return Vec::new();
@@ -192,19 +196,20 @@ impl Peers {
     }
 }
 
-/// When entries came into the logs that this node leads: says how old those are that a follower lacks.
+/// Records when entries were appended in the groups that this node leads, to compute the age of the entries that a
+/// follower is missing.
 #[derive(Debug, Default)]
 pub struct EntryAges {
     samples: BTreeMap<GroupId, VecDeque<(u64, u64)>>,
 }
 
-/// Time between two samples of a leader's log.
+/// The interval between samples of a leader's log.
 pub const SAMPLE_MS: u64 = 10;
-/// Samples kept for a group: some 40 s. A longer lag looks smaller than it is.
+/// The number of samples retained per group, which covers about 40 s. A longer lag is underestimated.
 const SAMPLES_MAX: usize = 4096;
 
 impl EntryAges {
-    /// The log of `group` ends at `last` now.
+    /// Records that the last log index of `group` is currently `last`.
     pub fn sample(&mut self, group: GroupId, last: u64, now: u64) {
         let samples = self.samples.entry(group).or_default();
         if samples.back().is_none_or(|(index, _)| *index < last) {
@@ -214,16 +219,17 @@ impl EntryAges {
             samples.pop_front();
         }
     }
-    /// Forgets a group that this node does not lead any more.
+    /// Removes a group that this node no longer leads.
     pub fn forget(&mut self, group: GroupId) {
         self.samples.remove(&group);
     }
-    /// [`EntryAges::lag`]; `None` if `matched` is before the first sample, where entries are older than they look.
+    /// Like [`EntryAges::lag`], but returns `None` if `matched` precedes the first sample, where the lag would be
+    /// underestimated.
     pub fn known_lag(&self, group: GroupId, matched: Option<u64>, now: u64) -> Option<u64> {
         let (first, _) = self.samples.get(&group)?.front()?;
         (matched >= Some(*first)).then(|| self.lag(group, matched, now))
     }
-    /// Age in milliseconds of the oldest entry after `matched`; 0 when there is none.
+    /// Returns the age in milliseconds of the oldest entry after `matched`, or 0 if there is none.
     pub fn lag(&self, group: GroupId, matched: Option<u64>, now: u64) -> u64 {
         let Some(samples) = self.samples.get(&group) else {
             return 0;
@@ -261,7 +267,7 @@ mod tests {
         peers.set_disk_stalled("a", 1_000);
         assert!(peers.is_disk_stalled("a", 1_300) && !peers.is_fit_to_lead("a", 1_300));
         assert!(!peers.is_disk_stalled("a", 1_000 + OFFLINE_MS / 2));
-        assert!(!peers.is_fit_to_lead("b", 1_000), "it was never online");
+        assert!(!peers.is_fit_to_lead("b", 1_000), "the peer was never online");
     }
 
     #[test]
@@ -275,7 +281,7 @@ mod tests {
         assert!(peers.takes_leadership("a", 1_000));
     }
 
-    /// Otherwise a cluster is called healthy while a node that was restarted is turned away.
+    /// Otherwise the cluster would be reported as healthy while a restarted node is being rejected.
     #[test]
     fn a_node_that_ended_is_offline_until_its_next_run_sends_frames() {
         let hello = |start| PeerHello { start: RandomId(start), ..crate::testing::hello("a", "0.2.0") };
@@ -284,7 +290,7 @@ mod tests {
         peers.frame_received("a", &hello(1), 1_000);
         assert!(peers.is_online("a", 1_001));
         peers.down("a", DownReason::Closed);
-        assert!(peers.is_online("a", 1_001), "its gatewayd may be back at once");
+        assert!(peers.is_online("a", 1_001), "the peer's gatewayd may only be restarting");
         peers.up("a", hello(1));
         assert!(peers.is_online("a", 1_001));
         peers.up("a", hello(2));
@@ -297,10 +303,10 @@ mod tests {
         peers.set_declines("a", true);
         assert!(peers.is_online("a", 1_005));
         peers.down("a", DownReason::Closed);
-        assert!(!peers.is_online("a", 1_005), "it has stopped");
+        assert!(!peers.is_online("a", 1_005), "the peer has shut down");
     }
 
-    /// MEM-6: it may have been taken back to an earlier release, which reports nothing.
+    /// MEM-6: the node may have been downgraded to a release that sends no reports.
     #[test]
     fn a_report_counts_for_one_run_of_a_node() {
         let hello = |start| PeerHello { start: RandomId(start), ..crate::testing::hello("a", "0.2.0") };
@@ -322,7 +328,7 @@ mod tests {
             peers.down(&format!("stranger {number}"), DownReason::Unreachable);
         }
         assert_eq!(peers.by_addr.len(), PEERS_MAX);
-        assert!(peers.get("member").is_some(), "it has sent frames");
+        assert!(peers.get("member").is_some(), "a peer that has sent frames is not evicted");
         peers.retain(&BTreeSet::from(["member".to_owned()]));
         assert_eq!(peers.by_addr.len(), 1);
     }

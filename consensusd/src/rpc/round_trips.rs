@@ -1,24 +1,24 @@
-//! Round trips between this node and each other one, measured by clock echoes: an echo names the time that was sent, and how long ago the
-//! other node received it.
+//! Measures the round-trip time to each other node using clock echoes. An echo contains the time that was sent and how
+//! long ago the other node received it.
 
 use super::clock_offsets::ClockEcho;
 use std::collections::{BTreeMap, VecDeque};
 
-/// The shortest of so many round trips counts: a loaded machine makes single ones long.
+/// The number of samples of which the minimum is used, because load inflates individual samples.
 const SAMPLES: usize = 8;
-/// Times that were sent and may still be echoed.
+/// The number of sent timestamps retained for matching echoes.
 const SENT_MAX: usize = 64;
 
-/// Round trips to the other nodes, in milliseconds.
+/// Round-trip times to the other nodes, in milliseconds.
 #[derive(Debug, Default)]
 pub struct RoundTrips {
-    /// The wall clock's times that were sent, each with the monotonic one of the sending.
+    /// The wall clock times that were sent, each with its monotonic send time.
     sent: VecDeque<(u64, u64)>,
     by_addr: BTreeMap<String, VecDeque<u64>>,
 }
 
 impl RoundTrips {
-    /// Notes that this node sends its clock's time.
+    /// Records that this node has sent its wall clock time.
     pub fn sent(&mut self, wall_ms: u64, now: u64) {
         if self.sent.len() == SENT_MAX {
             self.sent.pop_front();
@@ -26,7 +26,7 @@ impl RoundTrips {
         self.sent.push_back((wall_ms, now));
     }
 
-    /// Takes the echo of the node at `addr`.
+    /// Records an echo from the node at `addr`.
     pub fn echoed(&mut self, addr: &str, echo: ClockEcho, now: u64) {
         let sent = self.sent.iter().rfind(|(wall_ms, _)| *wall_ms == echo.wall_ms);
         let Some((_, at)) = sent else {
@@ -40,7 +40,7 @@ impl RoundTrips {
         samples.push_back(round_trip);
     }
 
-    /// The shortest of the last ones; `None`: there are too few yet.
+    /// Returns the shortest recent round-trip time, or `None` if there are too few samples.
     pub fn shortest(&self, addr: &str) -> Option<u64> {
         let samples = self.by_addr.get(addr)?;
         samples.iter().min().filter(|_| samples.len() == SAMPLES).copied()
@@ -56,7 +56,7 @@ mod tests {
         let mut trips = RoundTrips::default();
         for number in 0..SAMPLES as u64 {
             assert_eq!(trips.shortest("a"), None);
-            // The wall clock goes back all the time.
+            // The wall clock keeps moving backwards.
             let (wall_ms, at) = (1_000_000 - number, 1_000 * number);
             trips.sent(wall_ms, at);
             let echo = ClockEcho { wall_ms, for_ms: 700 };

@@ -1,9 +1,10 @@
-//! Tasks and timers: tokio's, or with the feature `simulation` those of the simulation whose world the thread has entered (ADR 18).
+//! Tasks and timers. They come from Tokio or, with the `simulation` feature, from the simulation that the current
+//! thread has entered (ADR 18).
 //!
-//! All code of this crate takes them from here, so that it can be simulated; `clippy.toml` checks that.
+//! All code in this crate must use this module so that it can be simulated. `clippy.toml` enforces this.
 
 #[cfg(feature = "simulation")]
-#[expect(clippy::disallowed_methods, reason = "outside of a simulation they are tokio's")]
+#[expect(clippy::disallowed_methods, reason = "falls back to Tokio outside a simulation")]
 mod switch;
 #[cfg(feature = "simulation")]
 pub use switch::{Elapsed, Sleep, sleep, sleep_until, spawn, timeout};
@@ -14,7 +15,7 @@ pub use tokio_only::{sleep, sleep_until, spawn, timeout};
 pub use mareedb_ipc::world::now;
 
 #[cfg(not(feature = "simulation"))]
-#[expect(clippy::disallowed_methods, reason = "without the simulation they are tokio's")]
+#[expect(clippy::disallowed_methods, reason = "wraps Tokio when the simulation is disabled")]
 mod tokio_only {
     use std::future::Future;
     use std::time::{Duration, Instant};
@@ -25,12 +26,12 @@ mod tokio_only {
         drop(tokio::spawn(task));
     }
 
-    /// Waits for this time.
+    /// Waits until `duration` has elapsed.
     pub fn sleep(duration: Duration) -> tokio::time::Sleep {
         tokio::time::sleep(duration)
     }
 
-    /// Waits until this time.
+    /// Waits until the given instant.
     pub fn sleep_until(at: Instant) -> tokio::time::Sleep {
         tokio::time::sleep_until(at.into())
     }

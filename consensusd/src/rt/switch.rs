@@ -1,4 +1,4 @@
-//! The simulation's tasks and timers in a thread that has entered its world, tokio's in any other.
+//! Tasks and timers that use the simulation on threads that have entered one, and Tokio otherwise.
 
 use futures::future::{Either, select};
 use mareedb_ipc::world::{self, Timer};
@@ -7,11 +7,11 @@ use std::pin::{Pin, pin};
 use std::task::{Context, Poll};
 use std::time::{Duration, Instant};
 
-/// A timer, as a future.
+/// A future that completes when a timer fires.
 pub enum Sleep {
-    /// The simulation's timer.
+    /// A simulated timer.
     World(Timer),
-    /// tokio's timer.
+    /// A Tokio timer.
     Tokio(Pin<Box<tokio::time::Sleep>>),
 }
 
@@ -33,7 +33,7 @@ pub fn spawn(task: impl Future<Output = ()> + Send + 'static) {
     }
 }
 
-/// Waits for this time.
+/// Waits until `duration` has elapsed.
 pub fn sleep(duration: Duration) -> Sleep {
     match world::clock() {
         Some(_) => Sleep::World(Timer::after(duration)),
@@ -41,7 +41,7 @@ pub fn sleep(duration: Duration) -> Sleep {
     }
 }
 
-/// Waits until this time.
+/// Waits until the given instant.
 pub fn sleep_until(at: Instant) -> Sleep {
     match world::clock() {
         Some(_) => Sleep::World(Timer::at(at)),
@@ -49,15 +49,15 @@ pub fn sleep_until(at: Instant) -> Sleep {
     }
 }
 
-/// The error of a [`timeout`] that has passed.
+/// The error returned when a [`timeout`] expires.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
-#[error("the time is over")]
+#[error("timed out")]
 pub struct Elapsed;
 
-/// Waits for a future, at most for `duration`.
+/// Waits up to `duration` for a future to complete.
 ///
 /// # Errors
-/// The time has passed.
+/// Returns [`Elapsed`] if the timeout expires first.
 pub async fn timeout<F: Future>(duration: Duration, future: F) -> Result<F::Output, Elapsed> {
     first(future, sleep(duration)).await
 }

@@ -1,4 +1,4 @@
-//! Has storaged apply entries that its log has, and collects the outcomes of commands. For both engines.
+//! Requests that storaged apply entries from its log, and collects the outcomes. Both consensus engines use this.
 
 use super::session::StorageSession;
 use bytes::Bytes;
@@ -6,11 +6,13 @@ use mareedb_ipc::wire::storage::{StorageAnswer, StorageRequest};
 use mareedb_ipc::wire::{GroupId, LogPosition};
 use std::collections::BTreeMap;
 
-/// Applies up to an entry. Who waits for the outcome at an index is taken out of `waiting`, and passed to `answer` with it. Those that are left
-/// have got none.
+/// Applies the entries up to `upto`.
+///
+/// For each outcome, the waiter at that index is removed from `waiting` and passed to `respond` with the outcome.
+/// Waiters that remain in the map received no outcome.
 ///
 /// # Errors
-/// storaged has failed.
+/// Returns an error if the request to storaged fails.
 pub async fn apply_upto<T>(
     session: &StorageSession,
     group: GroupId,
@@ -25,14 +27,14 @@ pub async fn apply_upto<T>(
         let outcomes = match session.request(request).await {
             StorageAnswer::Applied { outcomes, .. } => outcomes,
             StorageAnswer::Failed { message } => return Err(message),
-            other => return Err(format!("storaged answered something else: {other:?}")),
+            other => return Err(format!("unexpected response from storaged: {other:?}")),
         };
         for (index, outcome) in outcomes {
             if let Some(who) = waiting.remove(&index) {
                 answer(who, outcome);
             }
         }
-        // Asks again for outcomes that did not fit the answer, as long as new ones come.
+        // Request the outcomes that did not fit in the response, for as long as each request makes progress.
         if [u64::MAX, results_from].contains(&first(waiting)) {
             return Ok(());
         }

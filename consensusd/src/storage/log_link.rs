@@ -1,7 +1,7 @@
-//! The log lane to a storage shard: the ring's head acknowledges operations, requests are answered by number and sent
-//! again when storaged has restarted.
+//! The log channel to a storage shard. Operations are acknowledged by the ring's head. Requests are matched to their
+//! responses by number, and resent after storaged restarts.
 //!
-//! Everything here runs on one thread; locks are never held across an await.
+//! All of this code runs on one thread, and locks are never held across an await.
 
 use mareedb_ipc::wire::storage::{FromStorage, StorageAnswer, StorageRequest, ToStorage};
 use mareedb_ipc::wire::{Encoded, RandomId};
@@ -12,10 +12,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use tokio::sync::{Notify, oneshot};
 
-/// The sending end of the log lane, shared by all groups of the shard.
+/// The sending side of the log channel, shared by all groups of the shard.
 pub struct LogLink {
     inner: Mutex<Inner>,
-    /// Notified when the ring's head has moved, so that there is room.
+    /// Notified when the ring's head advances and frees space.
     room: Notify,
     wake: Arc<Notify>,
     generation: RandomId,
@@ -26,36 +26,36 @@ pub struct LogLink {
 
 struct Inner {
     sender: Sender,
-    /// Operations that are not durable yet, by their ends in the ring.
+    /// Operations that are not yet durable, ordered by their end position in the ring.
     waiting: VecDeque<(u64, OnDurable)>,
     requests: BTreeMap<u64, Request>,
-    /// Requests that the present storaged was not sent; they go out in order, as the ring has room.
+    /// Requests not yet sent to the current run of storaged. They are sent in order as ring space becomes available.
     unsent: BTreeSet<u64>,
     next_request: u64,
     error: Option<RingError>,
-    /// The ring's head at the last look.
+    /// The last observed position of the ring's head.
     head: u64,
 }
 
 struct Request {
     message: Encoded,
     reply: Option<oneshot::Sender<StorageAnswer>>,
-    /// Set when the requesting [`super::session`] has ended.
+    /// Set when the requesting [`super::session`] is closed.
     ended: Option<Arc<AtomicBool>>,
 }
 
-/// What to do when an operation is durable.
+/// The action to take once an operation is durable.
 pub enum OnDurable {
-    /// Call this.
+    /// Invoke the callback.
     Call(Box<dyn FnOnce() + Send>),
     /// Wake the receiver.
     Wake(oneshot::Sender<()>),
-    /// No task waits for it.
+    /// Do nothing, because no task is waiting.
     Nothing,
 }
 
 impl LogLink {
-    /// A link over this ring. `wake` makes the main loop turn, which has to call [`LogLink::progress`].
+    /// Creates a link over the given ring. `wake` wakes the main loop, which must then call [`LogLink::progress`].
     pub fn new(sender: Sender, wake: Arc<Notify>) -> Arc<LogLink> {
         Arc::new(LogLink {
             generation: sender.generation(),
@@ -67,8 +67,9 @@ impl LogLink {
                 waiting: VecDeque::new(),
                 requests: BTreeMap::new(),
                 unsent: BTreeSet::new(),
-                // Far from the numbers of the previous run: storaged's threads may still answer that one.
-                next_request: u64::try_from(RandomId::draw().0 >> 65).expect("63 bits"),
+                // Start far from the previous run's request numbers, because storaged's threads may still respond to
+                // those.
+                next_request: u64::try_from(RandomId::draw().0 >> 65).expect("a 63-bit value fits in u64"),
                 error: None,
                 head: 0,
             }),
@@ -77,35 +78,35 @@ impl LogLink {
         })
     }
 
-    /// The ring's generation: a new ring has another one.
+    /// Returns the ring's generation, which changes when the ring is replaced.
     pub fn generation(&self) -> RandomId {
         self.generation
     }
 
-    /// The attachment of this end of the ring.
+    /// Returns the attachment counter of this end of the ring.
     pub fn attachment(&self) -> u64 {
         self.attachment
     }
 
-    /// Bytes of the ring.
+    /// Returns the ring's capacity in bytes.
     pub fn capacity(&self) -> u64 {
         self.capacity
     }
 
-    /// Bytes of the largest operation.
+    /// Returns the maximum size of an operation in bytes.
     pub fn message_max(&self) -> usize {
         self.message_max
     }
 
-    /// Whether more than half of the ring waits for the disk: then no new work is accepted.
+    /// Returns whether more than half of the ring is waiting for the disk, in which case no new work is accepted.
     pub fn is_congested(&self) -> bool {
         let mut inner = self.inner.lock();
         let half = inner.sender.capacity() / 2;
         inner.sender.used().map_or(true, |used| used > half)
     }
 
-    /// Waits until at most half of the ring waits for the disk. Peers' appends do so before raft sees them, so that it never waits
-    /// for room in the ring while votes are due.
+    /// Waits until at most half of the ring is waiting for the disk. Appends from peers wait here before they reach
+    /// Raft, so that Raft never blocks on ring space when it needs to vote.
     pub async fn uncongested(&self) {
         loop {
             let room = self.room.notified();
@@ -118,16 +119,16 @@ impl LogLink {
         }
     }
 
-    /// Sends an operation, once the ring has room: it is visible to storaged when this returns.
+    /// Sends an operation, waiting for ring space if necessary. The operation is visible to storaged when this returns.
     ///
-    /// Cancellation: the operation is not sent.
+    /// If this future is cancelled, the operation is not sent.
     pub async fn send(&self, operation: &ToStorage, on_durable: OnDurable) {
         let message = Encoded::of(operation);
         let mut on_durable = Some(on_durable);
         loop {
             let room = self.room.notified();
             tokio::pin!(room);
-            // Registered before the try, so that a head that moves in between is not missed.
+            // Register before trying to send, so that a head movement in between is not missed.
             room.as_mut().enable();
             if self.try_send(&message, &mut on_durable) {
                 return;
@@ -142,7 +143,7 @@ impl LogLink {
             Ok(Some(end)) => {
                 inner.sender.publish();
                 inner.waiting.push_back((end, on_durable.take().unwrap_or(OnDurable::Nothing)));
-                // The main loop has to arm the doorbell for the head's progress.
+                // The main loop must arm the doorbell to be notified when the head advances.
                 self.wake.notify_one();
                 true
             }
@@ -166,14 +167,14 @@ impl LogLink {
         let _ = durable.await;
     }
 
-    /// Sends a request, again after each restart of storaged, and waits for the answer.
+    /// Sends a request and waits for the response. The request is resent after each restart of storaged.
     ///
-    /// Cancellation: the answer is dropped when it comes, and the request is not sent again.
+    /// If this future is cancelled, the request is not resent and its response is discarded.
     pub async fn request(&self, body: StorageRequest) -> StorageAnswer {
         self.request_until(None, body).await
     }
 
-    /// [`LogLink::request`] that fails once `ended` is set and [`LogLink::drop_ended_requests`] is called.
+    /// Like [`LogLink::request`], but fails once `closed` is set and [`LogLink::drop_closed_requests`] is called.
     pub async fn request_until(&self, ended: Option<Arc<AtomicBool>>, body: StorageRequest) -> StorageAnswer {
         let (reply, answer) = oneshot::channel();
         let number = {
@@ -182,7 +183,7 @@ impl LogLink {
             inner.send_requests();
             number
         };
-        // The main loop has to arm the doorbell for the head's progress.
+        // The main loop must arm the doorbell to be notified when the head advances.
         self.wake.notify_one();
         let guard = ForgetRequest { link: self, number };
         let answer =
@@ -191,14 +192,14 @@ impl LogLink {
         answer
     }
 
-    /// Queues a request whose answer is not needed. The main loop sends it, so that this may be called while tasks are
-    /// dropped.
+    /// Queues a request whose response is not needed. The main loop sends it, so this is safe to call while tasks are
+    /// being dropped.
     pub fn request_later(&self, body: StorageRequest) {
         self.inner.lock().add(body, None, None);
         self.wake.notify_one();
     }
 
-    /// Drops the requests whose `ended` is set: they get no answer, and are not sent again.
+    /// Drops the requests of closed sessions. They receive no response and are not resent.
     pub fn drop_ended_requests(&self) {
         let has_ended = |request: &Request| {
             let ended = request.ended.as_ref();
@@ -211,7 +212,7 @@ impl LogLink {
         }
     }
 
-    /// Handles a message of storaged, and returns it unless it was an answer.
+    /// Handles a message from storaged. Responses are consumed, and all other messages are returned.
     pub fn receive(&self, message: FromStorage) -> Option<FromStorage> {
         match message {
             FromStorage::Answer { request, body } => {
@@ -227,7 +228,7 @@ impl LogLink {
             }
             FromStorage::Up { attachment } => {
                 tracing::info!(attachment, "storaged is up");
-                // The answers of its previous run are lost.
+                // Resend all pending requests, because the responses from storaged's previous run are lost.
                 let mut inner = self.inner.lock();
                 inner.unsent = inner.requests.keys().copied().collect();
                 inner.send_requests();
@@ -237,11 +238,11 @@ impl LogLink {
         }
     }
 
-    /// Completes the operations that the ring's head has passed, and no others: raft counts them as durable on this replica (DUR-1). `true`:
-    /// the doorbell rings before anything more can be done.
+    /// Completes exactly the operations that the ring's head has passed. Raft counts them as durable on this replica
+    /// (DUR-1). Returns `true` if there is nothing more to do until the doorbell rings.
     ///
     /// # Errors
-    /// The ring is corrupt.
+    /// Returns an error if the ring is corrupt.
     pub fn progress(&self) -> Result<bool, RingError> {
         let mut completed = Vec::new();
         let (quiet, has_moved) = {
@@ -256,7 +257,8 @@ impl LogLink {
             inner.send_requests();
             inner.sender.rest()?;
             let quiet = head >= inner.sender.tail() || inner.sender.arm_progress(head)?;
-            // What made room may have been sent by the previous run, and completes nothing here.
+            // Compare the head itself, because messages from the previous run free space without completing any
+            // operation here.
             (quiet, std::mem::replace(&mut inner.head, head) != head)
         };
         if has_moved {
@@ -311,7 +313,7 @@ impl Inner {
     }
 }
 
-/// Removes a request whose caller was cancelled, so that it is not sent again.
+/// A guard that removes a request if its caller is cancelled, so that it is not resent.
 struct ForgetRequest<'a> {
     link: &'a LogLink,
     number: u64,
@@ -330,7 +332,7 @@ mod tests {
     use mareedb_ipc::testing::NodeInProcess;
     use mareedb_ipc::{Lane, Role};
 
-    /// Otherwise a restarted consensusd would never present itself to storaged.
+    /// Otherwise a restarted consensusd would never send its `Hello` to storaged.
     #[tokio::test]
     async fn room_that_the_previous_runs_messages_leave_is_noticed() {
         let node = NodeInProcess::small("{}");
@@ -347,7 +349,7 @@ mod tests {
         let mut sending = std::pin::pin!(link.send(&operation, OnDurable::Nothing));
         tokio::select! {
             biased;
-            () = &mut sending => panic!("there is no room"),
+            () = &mut sending => panic!("the send should block while the ring is full"),
             () = std::future::ready(()) => {}
         }
         link.progress().unwrap();
@@ -360,7 +362,7 @@ mod tests {
         tokio::select! {
             biased;
             () = sending => {}
-            () = std::future::ready(()) => panic!("it still waits"),
+            () = std::future::ready(()) => panic!("the send should complete once space is free"),
         }
     }
 }

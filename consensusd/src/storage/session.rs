@@ -1,9 +1,10 @@
-//! The storage session of a group: requests to storaged that end with one run of the group.
+//! A group's storage session, which ties its requests to storaged to a single run of the group.
 //!
-//! A group that fails is restarted alone, in the same process. raft's shutdown waits for its core, and not for the task of its state machine:
-//! an unanswered request of that task would be sent again to the next storaged, and install an old snapshot under the group's next run, which
-//! started from a state without it. Requests that are in the ring already are before the Hello by whose answer the next run starts, and
-//! storaged finishes them first.
+//! A failed group is restarted individually within the same process. Raft's shutdown waits for its core but not for its
+//! state machine task. Without sessions, a pending request from that task would be resent to the next storaged, and
+//! could install an old snapshot underneath the group's next run, which started from a state without it. Requests
+//! already in the ring are safe: they precede the `Hello` whose response starts the next run, and storaged completes
+//! them first.
 
 use super::log_link::LogLink;
 use mareedb_ipc::wire::LogPosition;
@@ -12,7 +13,7 @@ use parking_lot::Mutex;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-/// Sends the requests of one run of a group. Cloning it gives another handle.
+/// Sends the storage requests of one run of a group. Clones share the same session.
 #[derive(Clone)]
 pub struct StorageSession {
     link: Arc<LogLink>,
@@ -21,15 +22,15 @@ pub struct StorageSession {
 }
 
 impl StorageSession {
-    /// The session of a new run.
+    /// Creates the session for a new run.
     pub fn new(link: Arc<LogLink>) -> StorageSession {
         StorageSession { link, ended: Arc::default(), applying: Arc::default() }
     }
 
-    /// [`LogLink::request`], which fails when the session has ended.
+    /// Like [`LogLink::request`], but fails once the session is closed.
     pub async fn request(&self, body: StorageRequest) -> StorageAnswer {
         if self.ended.load(Ordering::Relaxed) {
-            return StorageAnswer::Failed { message: "the group has ended".into() };
+            return StorageAnswer::Failed { message: "the group has stopped".into() };
         }
         if let StorageRequest::Apply { upto, .. } = &body {
             *self.applying.lock() = Some(*upto);
@@ -37,12 +38,12 @@ impl StorageSession {
         self.link.request_until(Some(self.ended.clone()), body).await
     }
 
-    /// The last entry that storaged was asked to apply. raft learns only later that it has.
+    /// Returns the last entry that storaged was requested to apply. Raft learns of the completion only later.
     pub fn applying(&self) -> Option<LogPosition> {
         *self.applying.lock()
     }
 
-    /// Ends the session: requests that wait for an answer fail, and are never sent again.
+    /// Closes the session. Pending requests fail and are never resent.
     pub fn end(&self) {
         self.ended.store(true, Ordering::Relaxed);
         self.link.drop_ended_requests();
@@ -75,9 +76,9 @@ mod tests {
         }
     }
 
-    /// RAFT-2: an old snapshot is not installed under a group that has restarted.
+    /// RAFT-2: an old snapshot must not be installed after its group has restarted.
     #[tokio::test]
-    #[expect(clippy::disallowed_methods, reason = "tasks whose end is looked at")]
+    #[expect(clippy::disallowed_methods, reason = "the test needs the tasks' join handles")]
     async fn requests_of_an_ended_session_are_not_sent_to_the_next_storaged() {
         let node = NodeInProcess::small("{}");
         let mut consensus = node.attach(Role::Consensus);
@@ -95,7 +96,7 @@ mod tests {
         assert_eq!(taken(&mut receiver).len(), 2);
         old.end();
         link.receive(FromStorage::Up { attachment: 9 });
-        assert_eq!(taken(&mut receiver).len(), 1, "that of the new session");
+        assert_eq!(taken(&mut receiver).len(), 1, "only the new session's request is resent");
         let failed = StorageAnswer::Failed { message: "the request was dropped".into() };
         assert_eq!(answers.remove(0).await.unwrap(), failed);
         let refused = old.request(finish()).await;

@@ -1,5 +1,5 @@
-//! The bytes of messages between nodes, and of the records that bootstrap stores. Those without a note on a release are the same in every version
-//! since 5eb6252.
+//! Tests the exact encoding of peer messages and of the records that bootstrap stores. Unless a release is noted, the
+//! encoding has been the same since commit 5eb6252.
 
 use crate::bootstrap::{Identity, Message};
 use crate::members::{Facts, InitialCluster, Member};
@@ -29,12 +29,12 @@ const AT: LogPosition = LogPosition { term: 2, index: 9 };
 const LAST: Option<LogPosition> = Some(AT);
 const VOTE: Vote = Vote { term: 2, voted_for: Some(ReplicaId(7)), committed: true };
 
-/// Checks that each value is encoded as these bytes, and decoded from them.
+/// Asserts that each value encodes to the given bytes and decodes from them.
 fn are_encoded_as<T: Serialize + for<'a> Deserialize<'a> + Debug>(all: Vec<(T, &str)>) {
     for (message, bytes) in all {
         let bytes = hex(bytes);
         assert_eq!(encode(&message), bytes, "{message:?}");
-        let read: T = decode(&bytes).expect("what was written");
+        let read: T = decode(&bytes).expect("the encoded value should decode");
         assert_eq!(format!("{read:?}"), format!("{message:?}"));
     }
 }
@@ -52,7 +52,7 @@ fn signed_head() -> (SignedHead, String) {
     (signed, format!("05 {} 0173", "aa".repeat(32)))
 }
 
-/// Since level 2.
+/// Added in format level 2.
 #[test]
 fn requests_and_responses_about_chains() {
     let (copy, from) = (RandomId(7), Some(NodeId(2)));
@@ -90,7 +90,7 @@ fn requests_and_responses_about_chains() {
     are_encoded_as(vec![(Frame::Chain(letter("r")), "08 0172")]);
 }
 
-/// Since level 2. The manifest has the standing, too.
+/// Added in format level 2. The integrity status is also stored in the manifest.
 #[test]
 fn reports_of_chains() {
     let (signed, signed_bytes) = signed_head();
@@ -291,7 +291,7 @@ fn bootstrap() {
         (Message::Join { cluster: cluster.clone(), level: 1 }, "06ac020103016e080161017201"),
         (Message::Removed(RandomId(300)), "07ac02"),
     ]);
-    // On disk.
+    // Records stored on disk.
     let identity = |formed| Identity { incarnation: RandomId(8), name: "n".into(), formed };
     are_encoded_as(vec![(identity(None), "08016e00"), (identity(Some(cluster)), "08016e01ac020103016e0801610172")]);
 }

@@ -1,4 +1,4 @@
-//! The async runtime for openraft: tokio's, or the simulation's in a thread that has entered its world.
+//! The async runtime for openraft: Tokio, or the simulated runtime on a thread that has entered a simulation.
 
 #[cfg(not(feature = "simulation"))]
 pub use openraft_rt_tokio::TokioRuntime as Runtime;
@@ -6,5 +6,5 @@ pub use openraft_rt_tokio::TokioRuntime as Runtime;
 pub use switch::Runtime;
 
 #[cfg(feature = "simulation")]
-#[expect(clippy::disallowed_methods, reason = "outside of a simulation they are tokio's")]
+#[expect(clippy::disallowed_methods, reason = "falls back to Tokio outside a simulation")]
 mod switch;

@@ -1,4 +1,4 @@
-//! The simulation's runtime in a thread that has entered its world, tokio's in any other.
+//! A runtime that delegates to the simulation on threads that have entered one, and to Tokio otherwise.
 
 use crate::rt::{Elapsed, Sleep, sleep, sleep_until};
 use futures::channel::oneshot;
@@ -14,13 +14,13 @@ use std::pin::Pin;
 use std::task::{Context, Poll};
 use std::time::{Duration, Instant};
 
-/// A time on the monotonic clock.
+/// An instant on the monotonic clock.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Moment(Instant);
 
 impl openraft::Instant for Moment {
     fn now() -> Self {
-        // tokio's own follows its clock, which tests may pause.
+        // Tokio's `Instant` follows the Tokio clock, which tests may pause.
         Moment(world::clock().unwrap_or_else(|| tokio::time::Instant::now().into_std()))
     }
 }
@@ -53,15 +53,15 @@ impl SubAssign<Duration> for Moment {
     }
 }
 
-/// A handle to wait for a task's result.
+/// A handle for awaiting a task's result.
 pub enum Handle<T> {
-    /// Of a task in the simulation.
+    /// A simulated task.
     World(oneshot::Receiver<T>),
-    /// Of tokio's task.
+    /// A Tokio task.
     Tokio(tokio::task::JoinHandle<T>),
 }
 
-/// The error of a task that has no result.
+/// The error returned when a task panicked or was dropped.
 #[derive(Debug, thiserror::Error)]
 #[error("the task {}", if *panicked { "panicked" } else { "was dropped" })]
 pub struct NoResult {
@@ -72,7 +72,7 @@ impl<T> Future for Handle<T> {
     type Output = Result<T, NoResult>;
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
         match &mut *self {
-            // A panic ends the simulation.
+            // The task cannot have panicked, because a panic aborts the simulation.
             Handle::World(result) => Pin::new(result).poll(context).map_err(|_| NoResult { panicked: false }),
             Handle::Tokio(task) => {
                 Pin::new(task).poll(context).map_err(|error| NoResult { panicked: error.is_panic() })
@@ -97,7 +97,7 @@ impl<F: Future> Future for Timeout<F> {
     }
 }
 
-/// The runtime that openraft uses. Channels and locks are always tokio's: they need no runtime.
+/// The runtime that openraft uses. Channels and locks always come from Tokio, because they do not need a runtime.
 pub struct Runtime(TokioRuntime);
 
 impl fmt::Debug for Runtime {
@@ -129,7 +129,7 @@ impl AsyncRuntime for Runtime {
         };
         let (sender, receiver) = oneshot::channel();
         world.spawn(Box::pin(async move {
-            // The handle may be dropped.
+            // The handle may have been dropped.
             let _ = sender.send(future.await);
         }));
         Handle::World(receiver)

@@ -1,8 +1,9 @@
-//! Acceptance: which cluster a member accepts, and when it may accept another one (FORM-1).
+//! Decides which proposed cluster a node accepts, and when it may accept a different one (FORM-1).
 //!
-//! A cluster is formed by the acceptances of all its members. If one member never accepts it, it can't be formed, and those that have accepted it
-//! may accept another one. So a member that prefers another cluster stores durably that it never accepts this one, and reports that. ADR 27 shows
-//! why this is safe in every order of messages and crashes.
+//! A cluster is formed once all of its members have accepted it. If one member never accepts it, the cluster cannot
+//! form, and the nodes that accepted it are free to accept another. A member that prefers another cluster therefore
+//! persists its rejection and then reports it. ADR 27 shows why this is safe under every ordering of messages and
+//! crashes.
 
 use super::{ACCEPTED, Action, Bootstrap, IDENTITY, Message, Pending, REJECTED};
 use crate::members::{Facts, InitialCluster, Member};
@@ -10,11 +11,11 @@ use bytes::Bytes;
 use mareedb_ipc::wire::lasting::log::NodeRecord;
 use mareedb_ipc::wire::{RandomId, encode};
 
-/// Bound on rejected clusters: anybody may propose some.
+/// Maximum number of remembered rejections. A limit is needed because any node can send proposals.
 const REJECTED_MAX: usize = 256;
 
 impl Bootstrap {
-    /// The accepted cluster, if it can still be formed.
+    /// Returns the accepted cluster if it can still be formed.
     pub(super) fn viable_cluster(&self) -> Option<&InitialCluster> {
         let accepted = self.accepted.as_ref();
         accepted.filter(|accepted| !self.rejected.contains(&accepted.cluster))
@@ -26,12 +27,13 @@ impl Bootstrap {
         self.viable_cluster().is_none() && self.identity.formed.is_none() && !writes(ACCEPTED) && !writes(IDENTITY)
     }
 
-    /// Accepts a proposal, and returns the record that has to be durable before `answer_to` gets a response.
+    /// Accepts a proposal. Returns the action that saves the acceptance, which must be durable before `respond_to` gets
+    /// a response.
     ///
     /// # Panics
-    /// [`Bootstrap::may_accept`] is false.
+    /// Panics if [`Bootstrap::may_accept`] is false.
     pub fn accept(&mut self, proposal: InitialCluster, answer_to: Option<String>) -> Action {
-        assert!(self.may_accept(), "FORM-1: a second acceptance");
+        assert!(self.may_accept(), "FORM-1: a node must not accept a second cluster");
         let record = NodeRecord { name: ACCEPTED.into(), value: Bytes::from(encode(&proposal)) };
         self.accepted = Some(proposal);
         self.acceptances.clear();
@@ -46,7 +48,8 @@ impl Bootstrap {
         self.save_identity()
     }
 
-    /// Joins a cluster that has added this node (FORM-1: unless it has accepted another one that can still be formed).
+    /// Joins a cluster that has added this node, unless the node has accepted another cluster that can still form
+    /// (FORM-1).
     pub(super) fn join(&mut self, cluster: InitialCluster, level: u32) -> Vec<Action> {
         let is_last = |member: &Member| member.facts.incarnation == self.me.incarnation;
         if !self.may_accept() || self.alone || !cluster.members.last().is_some_and(is_last) {
@@ -57,8 +60,8 @@ impl Bootstrap {
         vec![self.form(cluster)]
     }
 
-    /// Proposes the accepted cluster to the members that have not answered, and forms it once all have accepted. Each member
-    /// does so, so that a member that is lost after its acceptance is not needed.
+    /// Proposes the accepted cluster to the members that have not responded, and forms it once all have accepted. Every
+    /// member does this, so that formation does not depend on a member that is lost after accepting.
     pub(super) fn continue_forming(&mut self) -> Vec<Action> {
         let writes = |name: &str| self.pending.contains_key(name);
         if writes(ACCEPTED) || writes(IDENTITY) {
@@ -85,7 +88,7 @@ impl Bootstrap {
         unanswered
     }
 
-    /// Whether a member has another address or name than when the cluster was proposed.
+    /// Whether a member's address or name has changed since the cluster was proposed.
     fn has_changed(&self, member: &Facts) -> bool {
         let others = self.hellos.values().map(|hello| &hello.facts);
         let mut known = others.chain([&self.me]);
@@ -129,7 +132,7 @@ impl Bootstrap {
         let has_moved = sender.is_some_and(|sender| sender.facts.addr != addr);
         let mut members = proposal.members.iter().map(|member| &member.facts);
         if has_moved || members.any(|member| self.has_changed(member)) {
-            // The other members would not find it at the old address.
+            // The other members could not reach the node at its old address.
             return self.reject(cluster, addr);
         }
         if self.may_accept() && self.left_out().is_some() {
@@ -143,12 +146,12 @@ impl Bootstrap {
         }
         match self.viable_cluster() {
             Some(accepted) if accepted.outranks(&proposal) => self.reject(cluster, addr),
-            // The proposal is repeated until the accepted cluster is formed or can't be.
+            // The sender retries the proposal until the accepted cluster has formed or can no longer form.
             _ => Vec::new(),
         }
     }
 
-    /// Begins to store that this node never accepts a cluster.
+    /// Starts persisting this node's permanent rejection of a cluster.
     fn reject(&mut self, cluster: RandomId, addr: &str) -> Vec<Action> {
         if self.pending.contains_key(REJECTED) || self.rejected.len() >= REJECTED_MAX {
             return Vec::new();
@@ -160,7 +163,7 @@ impl Bootstrap {
         vec![Action::Save(NodeRecord { name: REJECTED.into(), value: Bytes::from(encode(&self.rejected)) })]
     }
 
-    /// Whether an answer counts: this node has accepted that cluster, and the sender is a member of it.
+    /// Whether a response concerns the cluster that this node accepted and comes from one of its members.
     fn is_members_answer(&self, incarnation: RandomId, cluster: RandomId) -> bool {
         self.accepted
             .as_ref()
@@ -173,17 +176,17 @@ impl Bootstrap {
         }
     }
 
-    /// Notes that a node never accepts a cluster, which therefore can't be formed.
+    /// Records that a node has permanently rejected a cluster, which therefore cannot form.
     pub(super) fn rejected_by(&mut self, incarnation: RandomId, cluster: RandomId) {
         if self.identity.formed.is_none()
             && self.is_members_answer(incarnation, cluster)
             && self.rejected.insert(cluster)
         {
-            tracing::info!(%cluster, "the proposed cluster can't be formed: a member has accepted another one");
+            tracing::info!(%cluster, "the proposed cluster cannot form: a member has accepted another cluster");
         }
     }
 
-    /// Notes that a node belongs to a formed cluster, and so never accepts another one.
+    /// Records that a node belongs to a formed cluster and will therefore never accept another.
     pub(super) fn set_cluster_of(&mut self, incarnation: RandomId, cluster: RandomId) {
         let accepted = self.accepted.as_ref().map(|accepted| accepted.cluster);
         if let Some(accepted) = accepted.filter(|accepted| *accepted != cluster) {

@@ -1,5 +1,5 @@
-//! Discovery: the nodes that gatewayd finds on the network count like entries of `cluster.peers`. Nobody knows how many will come, so that a
-//! cluster is proposed only when no new one has for a while.
+//! Bootstrap with automatic discovery. Nodes that gatewayd discovers are treated like entries of `cluster.peers`. The
+//! number of nodes is not known in advance, so a cluster is proposed only after no new node has appeared for a while.
 
 use super::{Action, Bootstrap};
 use crate::members::Facts;
@@ -10,26 +10,28 @@ use mareedb_ipc::wire::view::Forming;
 use mareedb_ipc::wire::{RandomId, decode, encode};
 use std::collections::BTreeSet;
 
-/// Name of the record with the `cluster.name` and the id of a cluster that exists without this node. Since release 0.2.
+/// Name of the record that holds the `cluster.name` and id of a cluster that exists without this node. Since release
+/// 0.2.
 const LEFT_OUT: &str = "left-out";
-/// A cluster that is seen for so long is remembered: others may be about to vanish, as while old directories are emptied one after the other.
+/// How long an existing cluster must be visible before it is remembered. A cluster seen only briefly may be about to
+/// disappear, for example while old data directories are emptied one by one.
 const REMEMBER_MS: u64 = 60_000;
-/// Machines that are started together differ by less.
+/// How long to wait for further nodes. Machines that are started together come up within this time.
 const QUIET_MS: u64 = 10_000;
 
 pub(super) struct Discovery {
     /// `cluster.name`.
     name: String,
-    /// `cluster.peers`, which stay whatever is found.
+    /// The addresses in `cluster.peers`, which are kept regardless of what is discovered.
     configured: Vec<String>,
-    /// Where nodes of other clusters are.
+    /// Addresses of nodes that belong to other clusters.
     elsewhere: BTreeSet<String>,
-    /// A cluster of this name that exists without this node. It waits to be added, also while nobody of that cluster is there: those who wait would form
-    /// another one, empty, and take its place.
+    /// A cluster of the same name that exists without this node. The node waits to be added even while all members of
+    /// that cluster are down. Otherwise the waiting nodes would form a new, empty cluster in its place.
     left_out: Option<RandomId>,
-    /// Such a cluster that is there, and since when.
+    /// The existing cluster that is currently visible, and when it was first seen.
     seen: Option<(RandomId, u64)>,
-    /// When this node started, or last met one that it did not know.
+    /// When this node started or last met a previously unknown node.
     newcomer_at: Option<u64>,
     now: u64,
 }
@@ -57,7 +59,8 @@ impl Discovery {
 }
 
 impl Bootstrap {
-    /// Sets where nodes are found now, and where those of clusters with another name. Ignored without `cluster.auto_discover`.
+    /// Sets the addresses of the discovered nodes and of the nodes whose cluster has a different name. Has no effect
+    /// without `cluster.auto_discover`.
     pub fn set_found(&mut self, found: &[String], elsewhere: &[String]) {
         if let Some(discovery) = &mut self.discovery {
             discovery.elsewhere = elsewhere.iter().cloned().collect();
@@ -69,18 +72,18 @@ impl Bootstrap {
         }
     }
 
-    /// Whether a node belongs to a cluster with another name, by its address.
+    /// Whether the node at `addr` belongs to a cluster with a different name.
     pub(super) fn is_elsewhere(&self, addr: &str) -> bool {
         let discovery = self.discovery.as_ref();
         discovery.is_some_and(|discovery| discovery.elsewhere.contains(addr))
     }
 
-    /// The cluster that exists without this node, as long as that has none.
+    /// Returns the remembered cluster that exists without this node. Only meaningful while this node has no cluster.
     pub(super) fn left_out(&self) -> Option<RandomId> {
         self.discovery.as_ref()?.left_out
     }
 
-    /// Notes the cluster that is there now without this node, if any.
+    /// Records which cluster, if any, is currently visible without this node.
     pub(super) fn note_left_out(&mut self, cluster: Option<RandomId>, now: u64) -> Option<Action> {
         let discovery = self.discovery.as_mut()?;
         let before = discovery.seen.filter(|(before, _)| Some(*before) == cluster);
@@ -93,7 +96,7 @@ impl Bootstrap {
         Some(Action::Save(NodeRecord { name: LEFT_OUT.into(), value: encode(&(&discovery.name, cluster)).into() }))
     }
 
-    /// Notes a node that has sent a hello.
+    /// Records the arrival of a hello. An unknown sender restarts the quiet period.
     pub(super) fn note_newcomer(&mut self, node: RandomId, now: u64) {
         let mut known = self.hellos.values();
         let is_known = known.any(|hello| hello.facts.incarnation == node);
@@ -102,14 +105,14 @@ impl Bootstrap {
         }
     }
 
-    /// Why the nodes that have met do not form a cluster yet, although they could; `None`: they do.
+    /// Returns the waiting status during the quiet period, or `None` once the nodes that have met may form a cluster.
     pub(super) fn awaits_newcomers(&self, met: &[Facts]) -> Option<Forming> {
         let discovery = self.discovery.as_ref()?;
         let quiet_ms = discovery.now.saturating_sub(discovery.newcomer_at?);
         let names: Vec<&str> = met.iter().map(|facts| facts.name.as_str()).collect();
         (quiet_ms < QUIET_MS).then(|| Forming {
             message: format!(
-                "{} have found each other, and form a cluster when nobody new has come for {} s",
+                "{} have discovered each other and will form a cluster once no new node has appeared for {} s",
                 names.join(", "),
                 QUIET_MS / 1_000
             ),

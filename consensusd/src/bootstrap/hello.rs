@@ -1,4 +1,4 @@
-//! Hellos: which nodes have met each other, and whether they can form a cluster.
+//! Handles hello messages, which establish which nodes have met and whether they can form a cluster.
 
 use super::mode::deciders;
 use super::{Action, Bootstrap, LastHello, Message};
@@ -9,7 +9,7 @@ use mareedb_ipc::wire::lasting::hello::Reason;
 use mareedb_ipc::wire::view::Forming;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// What bootstrap waits for, if that is no node at a known address.
+/// Builds a waiting status that does not refer to a node at a known address.
 fn waiting(message: String) -> Forming {
     Forming { message, awaited: Vec::new() }
 }
@@ -19,19 +19,17 @@ fn not_a_member(cluster: RandomId, node: &Facts, is_bft: bool) -> Reason {
     Reason {
         code: "WAITING_FOR_ADD_NODE".into(),
         message: format!(
-            "cluster {cluster} exists without '{name}'. To add it, run on {deciders}: maree-db-cli cluster add-node {addr}. If it was to form a \
-             cluster of its own, correct its cluster.peers, or its cluster.name where nodes are discovered"
+            "'{name}' is not a member of the existing cluster {cluster}. To add it, run on {deciders}: maree-db-cli cluster add-node {addr}. If it should form a separate cluster, correct its cluster.peers, or its cluster.name if discovery is enabled"
         ),
     }
 }
 
-/// Why a node waits for a cluster of which nobody answers. `by`: who remembers that cluster.
+/// Builds the reason for waiting on a cluster whose members are all unreachable. `by` is the node that remembers it.
 fn absent_cluster(cluster: RandomId, by: &Facts) -> Reason {
     Reason {
         code: "WAITING_FOR_ADD_NODE".into(),
         message: format!(
-            "{} waits to be added to cluster {cluster}, of which nobody answers: start its nodes. If it is gone for good, stop all nodes that wait, empty \
-             their data directories, and start them",
+            "{} is waiting to be added to cluster {cluster}, but no member responds: start the members. If that cluster is permanently lost, stop all waiting nodes, empty their data directories, and start them again",
             label(by)
         ),
     }
@@ -42,7 +40,7 @@ fn label(facts: &Facts) -> String {
 }
 
 impl Bootstrap {
-    /// Whether the node that an address means has been met. This node counts as met.
+    /// Whether this node has met the node at `addr`. The local node counts as met.
     pub(super) fn is_met(&self, addr: &str) -> bool {
         let by_dialling = self.dialled.get(addr).is_some_and(|node| {
             node.incarnation == self.me.incarnation
@@ -56,12 +54,12 @@ impl Bootstrap {
         node.is_some_and(|node| node.incarnation == facts.incarnation)
     }
 
-    /// Whether a node answers at the address that it names, where the members of a cluster dial it.
+    /// Whether a node responds at its advertised address, which is the one that members dial.
     pub(super) fn is_reachable(&self, facts: &Facts) -> bool {
         facts.incarnation == self.me.incarnation || self.answers_at(&facts.addr, facts)
     }
 
-    /// The cluster that this node waits for in vain: one that it has dialled belongs to it, and all members have accepted it.
+    /// Returns the cluster of a dialled node if it has already formed without this node.
     pub(super) fn left_out_of(&self) -> Option<RandomId> {
         let accepted = self.accepted.as_ref().map(|accepted| accepted.cluster);
         let clusters = self.dialled.values().filter_map(|node| node.cluster);
@@ -69,20 +67,21 @@ impl Bootstrap {
         others.next()
     }
 
-    /// Why a node waits to be added to a cluster that this one knows. The members dial nobody else, and so can't send it themselves.
+    /// Returns the reason why `node` must wait to be added to an existing cluster that this node knows of. The members
+    /// of that cluster dial only each other, so they cannot send the reason themselves.
     pub(super) fn left_out_reason(&self, node: &Facts) -> Option<Reason> {
         let present = self.left_out_of();
         let absent = || Some(absent_cluster(self.left_out()?, &self.me));
         present.map(|cluster| not_a_member(cluster, node, self.is_bft)).or_else(absent)
     }
 
-    /// What bootstrap waits for; `None`: the cluster is formed.
+    /// Returns what bootstrap is waiting for, or `None` if the cluster is formed.
     pub fn forming(&self) -> Option<Forming> {
         if self.formed().is_some() {
             return None;
         }
         let Some(accepted) = self.viable_cluster() else {
-            let met = "all nodes have met: one of them proposes the cluster";
+            let met = "all nodes are connected; waiting for one of them to propose the cluster";
             let waits_for = self.agreed_members().err();
             return Some(waits_for.unwrap_or_else(|| waiting(met.into())));
         };
@@ -96,19 +95,18 @@ impl Bootstrap {
             return Some(waiting("all members have accepted the cluster".into()));
         }
         let missing: Vec<String> = missing.map(label).collect();
-        // They may have accepted it, and nobody else can know.
+        // The missing members may have accepted the cluster without any other node knowing.
         let message = format!(
-            "cluster {} is accepted; waiting until all members have: {}. If one of them is lost for good, stop all nodes, empty their data directories, in \
-             which nothing is yet, and start them",
+            "cluster {} is accepted by this node; waiting for acceptance by {}. If one of these is permanently lost, stop all nodes, empty their data directories (which hold no data yet), and start them again",
             accepted.cluster,
             missing.join(", ")
         );
         Some(Forming { message, awaited })
     }
 
-    /// How this node greets others.
+    /// Builds this node's hello message.
     pub fn hello(&self) -> Message {
-        // A node that is not at the address that it names would propose a cluster in which the others cannot reach it.
+        // A node that is not at its advertised address would propose a cluster in which the others cannot reach it.
         let known = self.hellos.values().map(|hello| &hello.facts);
         let reachable = known.filter(|facts| self.is_reachable(facts));
         let mut met: BTreeSet<RandomId> = reachable.map(|facts| facts.incarnation).collect();
@@ -122,7 +120,8 @@ impl Bootstrap {
         }
     }
 
-    /// Configured addresses whose nodes were not met, each with the names of the nodes whose `cluster.peers` have it.
+    /// Returns the configured addresses at which no node has been met, each with the names of the nodes that list it in
+    /// `cluster.peers`.
     fn absent(&self) -> BTreeMap<&str, BTreeSet<&str>> {
         let own = (&self.peers, self.me.name.as_str());
         let hellos = self.hellos.values();
@@ -137,10 +136,10 @@ impl Bootstrap {
         absent
     }
 
-    /// The members of the cluster to be formed, by name, once all have met each other.
+    /// Returns the members of the cluster to form, sorted by name, once they have all met each other.
     ///
     /// # Errors
-    /// What bootstrap waits for, and whose configuration asks for it.
+    /// Returns what bootstrap is waiting for, and which node's configuration requires it.
     pub(super) fn agreed_members(&self) -> Result<Vec<Facts>, Forming> {
         if let Some((conflict, _)) = &self.addr_conflict {
             return Err(waiting(conflict.clone()));
@@ -153,7 +152,7 @@ impl Bootstrap {
         let absent = self.absent();
         if !absent.is_empty() {
             let known = match self.discovery {
-                Some(_) => "found by",
+                Some(_) => "discovered by",
                 None => "in cluster.peers of",
             };
             let nodes = absent.iter().map(|(addr, names)| {
@@ -162,7 +161,7 @@ impl Bootstrap {
             });
             let nodes: Vec<String> = nodes.collect();
             let until = match self.discovery {
-                Some(_) => ", for two minutes at most if it is gone",
+                Some(_) => ", for at most two minutes if it has gone offline",
                 None => "",
             };
             return Err(Forming {
@@ -178,14 +177,14 @@ impl Bootstrap {
             let copy = |other: &&Facts| other.incarnation == one.incarnation;
             if let Some(other) = members[at + 1..].iter().find(copy) {
                 return Err(waiting(format!(
-                    "{} and {} run on copies of one data directory: stop one of them, and empty its directory",
+                    "{} and {} are running on copies of the same data directory: stop one of them and empty its directory",
                     label(one),
                     label(other)
                 )));
             }
             if !self.is_reachable(one) {
                 return Err(waiting(format!(
-                    "{} does not find {} at this address: correct server.advertise_addr there, or the network",
+                    "{} cannot reach {} at its advertised address: correct server.advertise_addr on that node, or check the network",
                     self.me.name,
                     label(one)
                 )));
@@ -201,7 +200,7 @@ impl Bootstrap {
                 count => format!("{count} nodes are"),
             };
             let setting = if self.is_bft { "bft_mode" } else { "replication_factor" };
-            return Err(waiting(format!("{count} there, and cluster.{setting} of {name} asks for {at_least}")));
+            return Err(waiting(format!("{count} present, but cluster.{setting} on {name} requires {at_least}")));
         }
         if let Some(why) = self.misfit(members.iter()) {
             return Err(waiting(why));
@@ -209,21 +208,21 @@ impl Bootstrap {
         for hello in self.hellos.values() {
             let sender = label(&hello.facts);
             if let Some(cluster) = hello.cluster {
-                let message = format!("{sender} belongs to cluster {cluster} already");
+                let message = format!("{sender} already belongs to cluster {cluster}");
                 return Err(waiting(message));
             }
             let unmet = members.iter().find(|facts| !hello.met.contains(&facts.incarnation));
             if let Some(unmet) = unmet {
-                let message = format!("waiting until {sender} has met {}", label(unmet));
+                let message = format!("waiting for {sender} to connect to {}", label(unmet));
                 return Err(waiting(message));
             }
             if hello.met.len() > members.len() {
-                let message = format!("{sender} has met a node that {} has not", self.me.name);
+                let message = format!("{sender} is connected to a node that {} has not reached yet", self.me.name);
                 return Err(waiting(message));
             }
         }
         match members.windows(2).find(|two| two[0].name == two[1].name) {
-            Some(two) => Err(waiting(format!("{} and {} have one cluster.node_id", label(&two[0]), label(&two[1])))),
+            Some(two) => Err(waiting(format!("{} and {} have the same cluster.node_id: change it on one of them", label(&two[0]), label(&two[1])))),
             None => match self.awaits_newcomers(&members) {
                 Some(waits) => Err(waits),
                 None => Ok(members),
@@ -231,32 +230,31 @@ impl Bootstrap {
         }
     }
 
-    /// Two nodes name the same address, where only one of them can be reached.
+    /// Records that two nodes advertise the same address, at which only one of them can be reached.
     fn set_addr_conflict(&mut self, one: &str, other: &str, addr: &str, now: u64) {
         let (one, other) = (one.min(other), one.max(other));
         let message =
-            format!("{one} and {other} both say that they are at {addr}: correct server.advertise_addr of one of them");
+            format!("{one} and {other} both advertise {addr}: correct server.advertise_addr on one of them");
         self.addr_conflict = Some((message, now));
     }
 
     pub(super) fn hello_received(&mut self, mut hello: LastHello, now: u64) -> Vec<Action> {
         let facts = hello.facts.clone();
         if facts.incarnation == self.me.incarnation {
-            // In BFT mode anybody could say so. A true copy shows by its votes (BFT-4).
+            // In BFT mode any node could make this claim. A real clone is detected by its votes (BFT-4).
             if facts.addr != self.me.addr && !(self.is_bft && self.formed().is_some()) {
                 self.refused = Some((
                     Reason {
                         code: "DUPLICATE_INCARNATION".into(),
                         message: format!(
-                            "the node at {} runs on a copy of this node's data directory: stop the one with the copy, and keep \
-                             the original",
+                            "the node at {} is running on a copy of this node's data directory: stop the node that uses the copy, and keep the original",
                             facts.addr
                         ),
                     },
                     now,
                 ));
             }
-            // Otherwise it is this node itself, which is among its own peers.
+            // Otherwise the hello is from this node, which is listed among its own peers.
             return Vec::new();
         }
         let refuse = |reason| vec![Action::Send(facts.addr.clone(), Message::Refuse(reason))];
@@ -280,17 +278,14 @@ impl Bootstrap {
                 (Some(other), _) if other != formed.cluster => refuse(Reason {
                     code: "FOREIGN_CLUSTER".into(),
                     message: format!(
-                        "the data directory of '{}' belongs to cluster {other}, the node at {} to cluster {}: correct \
-                         cluster.peers",
+                        "the data directory of '{}' belongs to cluster {other}, but the node at {} belongs to cluster {}: correct cluster.peers",
                         facts.name, self.me.addr, formed.cluster
                     ),
                 }),
                 (_, Some(_)) => refuse(Reason {
                     code: "EMPTY_DIRECTORY".into(),
                     message: format!(
-                        "'{}' is a member of cluster {} with another data directory: bring that very directory back. If it is lost for good, run on \
-                         {}: maree-db-cli cluster add-node {} --replace {}. That needs a quorum; if most members have lost their directories, see \
-                         docs/runbooks/lost-majority.md. If two nodes were given one name: change cluster.node_id here",
+                        "'{}' is a member of cluster {} with a different data directory: put the original directory back. If it is permanently lost, run on {}: maree-db-cli cluster add-node {} --replace {}. This requires a quorum; if most members have lost their directories, see docs/runbooks/lost-majority.md. If two nodes have the same name, change cluster.node_id on this one",
                         facts.name,
                         formed.cluster,
                         deciders(self.is_bft),
@@ -305,7 +300,7 @@ impl Bootstrap {
             return Vec::new();
         }
         if self.left_out().is_some() {
-            // So a newer node learns of the cluster while nobody of that is there.
+            // This lets a new node learn of the cluster even while all of its members are down.
             let reason = self.left_out_reason(&facts);
             let reason = reason.filter(|_| hello.cluster.is_none());
             return reason.map_or_else(Vec::new, refuse);
@@ -320,7 +315,7 @@ impl Bootstrap {
                 Reason {
                     code: "NAME_TAKEN".into(),
                     message: format!(
-                        "two nodes are called '{}', one of them at {}: give each a cluster.node_id of its own",
+                        "two nodes are named '{}', one of them at {}: give each a unique cluster.node_id",
                         facts.name, facts.addr
                     ),
                 },
@@ -338,7 +333,8 @@ impl Bootstrap {
             if last.incarnation == facts.incarnation {
                 hello.previous = previous;
             } else {
-                // A node with a new data directory takes the place of the old one once. If they alternate, both are running.
+                // A node with a new data directory replaces the old one only once. If the two alternate, both are
+                // running.
                 if previous == Some(facts.incarnation) {
                     self.set_addr_conflict(&facts.name, &last.name, &facts.addr, now);
                 }
@@ -353,10 +349,10 @@ impl Bootstrap {
             self.note_newcomer(facts.incarnation, now);
             self.hellos.insert(facts.addr.clone(), hello);
         } else if !std::mem::replace(&mut self.warned_of_crowd, true) {
-            // Logged once, since anybody can cause it again and again.
+            // Log only once, because any host can trigger this repeatedly.
             tracing::warn!(
                 addr = facts.addr,
-                "more nodes send hellos, or are named in one, than a cluster has: some are ignored"
+                "ignoring some hellos: they come from or list more nodes than a cluster can have"
             );
         }
         Vec::new()
@@ -366,7 +362,8 @@ impl Bootstrap {
         self.peers.iter().any(|peer| *peer == facts.addr || self.answers_at(peer, facts))
     }
 
-    /// Whether the hello of one more node can be kept. A configured node takes the place of one that is not.
+    /// Returns whether a node's hello can be stored. If the table is full, a configured node evicts an unconfigured
+    /// one.
     fn has_room(&mut self, facts: &Facts) -> bool {
         if self.hellos.len() < PEERS_MAX || self.hellos.contains_key(&facts.addr) {
             return true;

@@ -1,4 +1,4 @@
-//! The key with which a node signs, and the level of its data directory.
+//! The node's signing key and the format level of its data directory.
 
 use super::{Action, Bootstrap, IDENTITY, Identity, Pending};
 use bytes::Bytes;
@@ -15,9 +15,9 @@ pub const KEY: &str = "key";
 /// The stored key of this node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeKey {
-    /// The secret half, an Ed25519 seed.
+    /// The secret key, as an Ed25519 seed.
     pub secret: [u8; 32],
-    /// The highest level that was known when the data directory was made; 0: release 0.1 has made it.
+    /// The highest format level supported by the release that created the data directory, or 0 for release 0.1.
     pub first_level: u32,
 }
 
@@ -34,8 +34,8 @@ impl NodeKey {
     }
 }
 
-/// The record `identity`: behind the identity the level, unless that is 0. Release 0.1 refuses a directory with a level by the name of this
-/// record, and touches nothing.
+/// Encodes the `identity` record: the identity, followed by the format level unless it is 0. Release 0.1 rejects a
+/// directory that has a level, names this record in its error, and modifies nothing.
 pub fn encode_identity(identity: &Identity, level: u32) -> Bytes {
     let mut bytes = encode(identity);
     if level > 0 {
@@ -44,10 +44,10 @@ pub fn encode_identity(identity: &Identity, level: u32) -> Bytes {
     bytes.into()
 }
 
-/// Decodes the record `identity`.
+/// Decodes the `identity` record into the identity and the format level.
 ///
 /// # Errors
-/// The bytes are none.
+/// Returns an error if the record is malformed.
 pub fn decode_identity(bytes: &[u8]) -> Result<(Identity, u32), WireError> {
     let (identity, level) = decode_first(bytes)?;
     let level = if level.is_empty() { 0 } else { decode(level)? };
@@ -55,21 +55,20 @@ pub fn decode_identity(bytes: &[u8]) -> Result<(Identity, u32), WireError> {
 }
 
 impl Bootstrap {
-    /// The public half of this node's key, and the highest level that was known when its data directory was made; `None`: they are not durable
-    /// yet.
+    /// Returns this node's public key and [`NodeKey::first_level`], or `None` if they are not durable yet.
     pub fn key(&self) -> Option<(Bytes, u32)> {
         let public = self.signing_key()?.verifying_key();
         let public = Bytes::copy_from_slice(public.as_bytes());
         Some((public, self.key.first_level))
     }
 
-    /// The key with which this node signs; `None`: it is not durable yet.
+    /// Returns this node's signing key, or `None` if it is not durable yet.
     pub fn signing_key(&self) -> Option<Arc<SigningKey>> {
         let is_durable = !self.pending.contains_key(KEY);
         is_durable.then(|| self.signing_key.clone())
     }
 
-    /// The level that the data directory names durably.
+    /// Returns the format level that is durably recorded in the data directory.
     pub fn saved_level(&self) -> u32 {
         match self.pending.get(IDENTITY) {
             Some(Pending::Level { before }) => self.level.min(*before),
@@ -77,7 +76,7 @@ impl Bootstrap {
         }
     }
 
-    /// MEM-6: saves the level of the cluster's logs, if the directory names a lower one.
+    /// MEM-6: saves the cluster's format level if the data directory records a lower one.
     pub fn save_level(&mut self, level: u32) -> Option<Action> {
         if level <= self.level || level > LEVEL || self.pending.contains_key(IDENTITY) {
             return None;
@@ -109,7 +108,7 @@ mod tests {
         assert_eq!(decode_identity(&old).unwrap(), (identity.clone(), 0));
         let raised = encode_identity(&identity, 1);
         assert_eq!(decode_identity(&raised).unwrap(), (identity, 1));
-        assert!(decode::<Identity>(&raised).is_err(), "release 0.1 refuses it");
+        assert!(decode::<Identity>(&raised).is_err(), "release 0.1 must reject the record");
         assert!(decode_identity(&[&raised[..], &[1]].concat()).is_err());
     }
 

@@ -1,10 +1,10 @@
-//! Bootstrap: how nodes find each other and form a cluster. A state machine without input or output of its own.
+//! Bootstrap: the state machine by which nodes find each other and form a cluster. It performs no I/O.
 //!
-//! Nodes send each other hellos, with the nodes that they have met. When all known nodes, by the `peers` settings of each of them, have met each
-//! other, and are at least `replication_factor`, the one with the smallest name proposes a cluster. Each member persists its acceptance before it
-//! answers; with the acceptances of *all* members the cluster is formed. A member gives up a cluster that it has accepted only when that can't be
-//! formed any more, so that no two clusters share a member (FORM-1, ADR 27). Every step is repeated until it is answered, and continued from the
-//! records after a crash.
+//! Nodes exchange hellos that list the nodes they have met. Once all nodes in every node's `peers` setting have met
+//! each other, and there are at least `replication_factor` of them, the node with the smallest name proposes a cluster.
+//! Each member persists its acceptance before responding, and the cluster is formed when *all* members have accepted. A
+//! member abandons an accepted cluster only if it can no longer form, so no two clusters share a member (FORM-1, ADR
+//! 27). Every step is retried until it gets a response, and resumes from the stored records after a crash.
 
 mod accept;
 mod discovery;
@@ -33,40 +33,41 @@ use recovery::Recovery;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// A node whose last hello is older does not count as met.
+/// Age of its last hello beyond which a node no longer counts as met.
 pub const SILENCE_MS: u64 = 2_000;
 
-/// A message of bootstrap between two nodes.
+/// A bootstrap message between two nodes.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Message {
-    /// Presents the sender, and says which nodes it has met.
+    /// Introduces the sender and lists the nodes that it has met.
     Hello {
         /// The sender.
         facts: Facts,
-        /// Incarnations whose hellos came lately, and which were found at the addresses that they name; the sender's included.
+        /// Incarnations that sent a hello recently and are reachable at their advertised addresses, including the
+        /// sender's.
         met: BTreeSet<RandomId>,
-        /// The sender's `cluster.peers`, and what it has discovered.
+        /// The sender's `cluster.peers` and the addresses that it has discovered.
         peers: Vec<String>,
-        /// The sender's cluster; `None`: it has none yet.
+        /// The sender's cluster, if it has one.
         cluster: Option<RandomId>,
         /// Smallest number of members that the sender accepts.
         at_least: u32,
     },
     /// Asks the receiver to accept this cluster, which the sender has accepted.
     Propose(InitialCluster),
-    /// The sender has accepted this cluster, durably.
+    /// The sender has durably accepted this cluster.
     Accepted(RandomId),
     /// All members have accepted this cluster.
     Formed(InitialCluster),
-    /// The receiver can't take part, for this reason.
+    /// The receiver cannot participate, for the given reason.
     Refuse(Reason),
-    /// The sender never accepts this cluster, so that it can't be formed. Since release 0.2.
+    /// The sender will never accept this cluster, so it cannot form. Since release 0.2.
     Rejected(RandomId),
     /// The receiver was added to the sender's cluster. Since release 0.2.
     Join {
-        /// The members, the receiver last.
+        /// The members, with the receiver last.
         cluster: InitialCluster,
-        /// The level of its logs.
+        /// The cluster's format level.
         level: u32,
     },
     /// The receiver was removed from this cluster. Since release 0.2.
@@ -74,13 +75,13 @@ pub enum Message {
 }
 
 impl Message {
-    /// Whether nodes of releases before 0.2 know this message.
+    /// Whether releases before 0.2 understand this message.
     pub fn is_old(&self) -> bool {
         !matches!(self, Message::Rejected(_) | Message::Join { .. } | Message::Removed(_))
     }
 }
 
-/// An action for the caller. Actions have to be carried out in order.
+/// An action for the caller to execute. Actions must be executed in order.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Action {
     /// Make this record durable, then call [`Bootstrap::saved`] before anything else is done.
@@ -89,33 +90,33 @@ pub enum Action {
     Send(String, Message),
 }
 
-/// The state machine of bootstrap on one node.
+/// The bootstrap state machine of one node.
 pub struct Bootstrap {
     me: Facts,
-    /// `cluster.peers`, and what discovery has found.
+    /// The addresses in `cluster.peers` and the discovered ones.
     peers: Vec<String>,
-    /// Set with `cluster.auto_discover`.
+    /// Present if `cluster.auto_discover` is enabled.
     discovery: Option<Discovery>,
     at_least: u32,
     is_bft: bool,
-    /// The record of the mode, until it is being written.
+    /// The mode record, if it still has to be written.
     mode_record: Option<NodeRecord>,
-    /// Set for a cluster of one node, which ignores others until it is formed.
+    /// Whether this is a single-node cluster, which ignores other nodes until it is formed.
     alone: bool,
     identity: Identity,
-    /// The level of the cluster's logs, as the data directory names it.
+    /// The cluster's format level, as recorded in the data directory.
     level: u32,
     key: NodeKey,
-    /// The same, ready to sign.
+    /// The signing key derived from `key`.
     signing_key: std::sync::Arc<ed25519_dalek::SigningKey>,
     recovery: Option<Recovery>,
-    /// The members, once this node has read them.
+    /// The cluster metadata, once this node has read it.
     rows: Option<Rows>,
     accepted: Option<InitialCluster>,
-    /// Clusters that can't be formed, since this node or another member never accepts them.
+    /// Clusters that cannot form because this node or another member has rejected them.
     rejected: BTreeSet<RandomId>,
     hellos: BTreeMap<String, LastHello>,
-    /// The node that answered at each dialled address: `peers` may name a node by another address than it does itself.
+    /// The node that responded at each dialled address. An address in `peers` may differ from the advertised one.
     dialled: BTreeMap<String, DialledNode>,
     /// Members that have accepted the same cluster as this node.
     acceptances: BTreeSet<RandomId>,
@@ -140,33 +141,35 @@ struct LastHello {
     cluster: Option<RandomId>,
     at_least: u32,
     at: u64,
-    /// The node that named the same address before this one.
+    /// The node that previously advertised the same address.
     previous: Option<RandomId>,
 }
 
 enum Pending {
-    /// The first identity is to be written, once: the end of a second write would be taken for that of a later one.
+    /// The record has yet to be written for the first time. It must be written only once, because the completion of a
+    /// second write would be mistaken for that of a later update.
     Unwritten,
-    /// The first identity is being written.
+    /// The initial identity is being written.
     Identity,
-    /// The identity with the cluster in it is being written.
+    /// The identity is being written with the formed cluster.
     Formed,
-    /// The identity is being written with another level.
+    /// The identity is being written with a new format level.
     Level { before: u32 },
     /// The key is being written.
     Key,
-    /// An acceptance is being written, then reported to this address.
+    /// An acceptance is being written, and will then be reported to this address.
     Acceptance { answer_to: Option<String> },
-    /// The rejection of a cluster is being written, then reported to this address.
+    /// A rejection is being written, and will then be reported to this address.
     Rejection { cluster: RandomId, answer_to: String },
 }
 
 impl Bootstrap {
-    /// `name` is the configured one, or the host name, which gives way to a stored name.
+    /// Restores the state machine from the node's records. `name` is the configured name or the host name. A stored
+    /// name takes precedence over the host name.
     ///
     /// # Errors
-    /// A record cannot be read, or the data directory belongs to a node of another name. The name may change until the node has accepted a
-    /// cluster.
+    /// Returns an error if a record cannot be read, or if the data directory belongs to a node with a different name.
+    /// The name may change until the node has accepted a cluster.
     pub fn new(
         config: &Config,
         name: &str,
@@ -196,15 +199,14 @@ impl Bootstrap {
                 let (mut identity, saved_level) = decode_identity(&record.value).map_err(|_| damaged(IDENTITY))?;
                 level = saved_level;
                 let settled = accepted.is_some() || identity.formed.is_some();
-                // A container that was recreated has another host name.
+                // A recreated container has a new host name.
                 let keeps = settled && config.cluster.node_id.is_none();
                 let renamed = identity.name != name && !keeps;
                 if renamed && settled {
                     return Err(Reason {
                         code: "NAME_CHANGED".into(),
                         message: format!(
-                            "the data directory belongs to node '{}', and this node is configured as '{name}': set \
-                             cluster.node_id = \"{}\", or server.data_dir to the directory of '{name}'",
+                            "the data directory belongs to node '{}', but this node is configured as '{name}': set cluster.node_id = \"{}\", or set server.data_dir to the directory of '{name}'",
                             identity.name, identity.name
                         ),
                     });
@@ -226,12 +228,12 @@ impl Bootstrap {
         }
         if let Some(record) = record(RECOVERED_WITHOUT) {
             let (cluster, by): (RandomId, String) = decode(&record.value).map_err(|_| damaged(RECOVERED_WITHOUT))?;
-            // REC-1: the others that are lost may be a majority of it.
+            // REC-1: the lost members could still form a majority of the old cluster.
             if identity.formed.as_ref().map(|formed| formed.cluster) == Some(cluster) {
                 return Err(recovered_without(&by));
             }
         }
-        // The first member founds the cluster, so that one without members is damaged.
+        // Every cluster has at least its founder, so an empty member list means corruption.
         let empty = |proposal: &InitialCluster| proposal.members.is_empty();
         if identity.formed.as_ref().is_some_and(empty) {
             return Err(damaged(IDENTITY));
@@ -289,7 +291,7 @@ impl Bootstrap {
         Ok(bootstrap)
     }
 
-    /// The members, once the cluster is formed: by their rows, or else those that formed it.
+    /// Returns the members in the metadata, or else the initial members. Empty until the cluster is formed.
     fn members(&self) -> Vec<Member> {
         match (&self.rows, &self.identity.formed) {
             (Some(rows), _) => rows.members(),
@@ -298,7 +300,7 @@ impl Bootstrap {
         }
     }
 
-    /// Sets the rows of the members.
+    /// Sets the cluster metadata.
     pub fn set_rows(&mut self, rows: Rows) {
         self.rows = Some(rows);
     }
@@ -308,7 +310,7 @@ impl Bootstrap {
         self.me.incarnation
     }
 
-    /// The cluster, once it is formed and on this node's disk.
+    /// Returns the cluster once its formation is durable on this node.
     pub fn formed(&self) -> Option<&InitialCluster> {
         match self.pending.get(IDENTITY) {
             Some(Pending::Level { .. }) | None => self.identity.formed.as_ref(),
@@ -321,32 +323,34 @@ impl Bootstrap {
         &self.me
     }
 
-    /// This node's name: configured, or the host name when it joined.
+    /// Returns this node's configured name, or its host name at the time it joined.
     pub fn name(&self) -> &str {
         &self.me.name
     }
 
-    /// This node's id; `None`: the cluster is not formed yet.
+    /// Returns this node's id, or `None` if the cluster is not formed yet.
     pub fn my_id(&self) -> Option<NodeId> {
         self.formed()?.member(self.me.incarnation).map(|member| member.id)
     }
 
-    /// MEM-7: whether this node was there when the cluster formed, and begins the logs of its groups. One that was added gets them from the
-    /// others: it would be a quorum of its own. It has accepted no proposal of this cluster.
+    /// MEM-7: whether this node is an initial member, which initialises the logs of its groups. A node added later has
+    /// accepted no proposal for this cluster. It receives the logs from the others, because it would otherwise be a
+    /// quorum on its own.
     pub fn is_first_member(&self) -> bool {
         let accepted = self.accepted.as_ref().map(|accepted| accepted.cluster);
         self.formed().is_some_and(|formed| accepted == Some(formed.cluster))
     }
 
-    /// Whether this node proposed the cluster, and campaigns at once in new groups.
+    /// Whether this node proposed the cluster. The founder campaigns immediately in new groups.
     pub fn is_founder(&self) -> bool {
         let me = self.me.incarnation;
         let is_first = |formed: &InitialCluster| formed.members[0].facts.incarnation == me;
         self.is_first_member() && self.formed().is_some_and(is_first)
     }
 
-    /// Whom this node greets: the other members, or, before the cluster is formed, all addresses that any node has named, up to a bound.
-    /// Configured nodes and the addresses that they name come first.
+    /// Returns the addresses to send hellos to. Once the cluster is formed, these are the other members. Before that,
+    /// they are all addresses that any node has listed, up to a limit. Configured nodes and the addresses that they
+    /// list take priority.
     pub fn targets(&self) -> BTreeSet<String> {
         if self.identity.formed.is_some() {
             let members = self.members().into_iter();
@@ -357,7 +361,7 @@ impl Bootstrap {
             self.hellos.values().partition(|hello| self.is_configured(&hello.facts));
         let hellos = configured.into_iter().chain(others);
         let named = hellos.flat_map(|hello| [&hello.facts.addr].into_iter().chain(&hello.peers));
-        // Before its restart this node may have known some of them from others' hellos only.
+        // Before a restart, this node may have known some members only from other nodes' hellos.
         let members = self.accepted.iter().flat_map(|accepted| &accepted.members);
         let mut once = BTreeSet::new();
         self.peers
@@ -371,7 +375,7 @@ impl Bootstrap {
             .collect()
     }
 
-    /// To be called when a node has answered at a dialled address. `cluster`: the one that it belongs to.
+    /// Records that a node has responded at a dialled address. `cluster` is the cluster that the node belongs to.
     pub fn connected(&mut self, addr: &str, incarnation: RandomId, cluster: Option<RandomId>) {
         let node = DialledNode { incarnation, cluster };
         self.dialled.insert(addr.to_owned(), node);
@@ -380,9 +384,9 @@ impl Bootstrap {
         }
     }
 
-    /// Notes why this node can't take part, unless its cluster is formed.
+    /// Records why this node cannot participate. Has no effect once its cluster is formed.
     pub fn refuse(&mut self, reason: Reason, now: u64) {
-        // Not all members know at once that this node was added.
+        // Some members may not know yet that this node was added.
         if self.identity.formed.is_none() {
             if self.refused().is_none_or(|before| before.code != reason.code) {
                 tracing::warn!(code = %reason.code, "{}", reason.message);
@@ -391,7 +395,7 @@ impl Bootstrap {
         }
     }
 
-    /// Why this node can't take part, by another node's recent message or its own checks.
+    /// Returns why this node cannot participate, according to its own checks or a recent message from another node.
     pub fn refused(&self) -> Option<&Reason> {
         self.refused.as_ref().map(|(reason, _)| reason)
     }
@@ -400,15 +404,15 @@ impl Bootstrap {
         Action::Save(NodeRecord { name: IDENTITY.into(), value: encode_identity(&self.identity, self.level) })
     }
 
-    /// To be called when the record of this name is durable.
+    /// Continues bootstrap after the named record has become durable.
     pub fn saved(&mut self, name: &str) -> Vec<Action> {
         match self.pending.remove(name) {
             Some(Pending::Acceptance { answer_to: Some(addr) }) => match &self.accepted {
-                // FORM-1: only once it is durable.
+                // FORM-1: respond only once the acceptance is durable.
                 Some(accepted) => vec![Action::Send(addr, Message::Accepted(accepted.cluster))],
                 None => Vec::new(),
             },
-            // FORM-1: only once it is durable.
+            // FORM-1: respond only once the rejection is durable.
             Some(Pending::Rejection { cluster, answer_to }) => {
                 vec![Action::Send(answer_to, Message::Rejected(cluster))]
             }
@@ -421,7 +425,7 @@ impl Bootstrap {
         }
     }
 
-    /// Sends hellos, proposes a cluster, repeats what is unanswered. To be called every 100 ms or so.
+    /// Sends hellos, proposes a cluster and retries unacknowledged messages. Call this about every 100 ms.
     pub fn tick(&mut self, now: u64) -> Vec<Action> {
         let mut actions = Vec::new();
         if let Some(discovery) = &mut self.discovery {
@@ -433,7 +437,7 @@ impl Bootstrap {
         if self.addr_conflict.as_ref().is_some_and(|(_, at)| now.saturating_sub(*at) > SILENCE_MS) {
             self.addr_conflict = None;
         }
-        // The log keeps the order: who has accepted a cluster has its mode and its key on disk.
+        // The log preserves write order, so a node that has accepted a cluster also has its mode and key on disk.
         actions.extend(self.mode_record.take().map(Action::Save));
         actions.extend(self.save_key());
         match self.pending.get(IDENTITY) {
@@ -477,7 +481,7 @@ impl Bootstrap {
         actions
     }
 
-    /// Handles a message of the node with this address and incarnation.
+    /// Handles a message from the node with the given address and incarnation.
     pub fn message(&mut self, addr: &str, incarnation: RandomId, message: Message, now: u64) -> Vec<Action> {
         if self.alone && self.formed().is_none() || self.mode_record.is_some() {
             return Vec::new();
@@ -503,10 +507,10 @@ impl Bootstrap {
                     Vec::new()
                 }
             }
-            // That is the word of one node. See [`Bootstrap::welcomed`].
+            // BFT mode does not trust a single node. See [`Bootstrap::join_bft`].
             Message::Join { .. } if self.is_bft => Vec::new(),
             Message::Join { cluster, level } => self.join(cluster, level),
-            // The host knows whether a member says so.
+            // Handled by the host, which knows whether the sender is a member.
             Message::Removed(_) => Vec::new(),
             Message::Refuse(reason) => {
                 self.refuse(reason, now);

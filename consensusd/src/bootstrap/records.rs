@@ -9,47 +9,48 @@ use serde::{Deserialize, Serialize};
 pub const IDENTITY: &str = "identity";
 /// Name of the record with the [`InitialCluster`] that was accepted last.
 pub const ACCEPTED: &str = "formation";
-/// Name of the record with the ids of clusters that this node never accepts. Since release 0.2.
+/// Name of the record with the ids of the clusters that this node has permanently rejected. Since release 0.2.
 pub const REJECTED: &str = "rejected";
 
 /// Name of the record with the id of the cluster that has removed this node. Since release 0.2.
 pub const REMOVED: &str = "removed";
 
-/// Name of the record with the id of a cluster that was recovered without this node, and the address of who said so. Since release 0.2.
+/// Name of the record with the id of a cluster that was recovered without this node, and the address of the node that
+/// reported this. Since release 0.2.
 pub const RECOVERED_WITHOUT: &str = "recovered-without";
 
-/// Name of the record with the REST addresses of the members, whom `maree-db-server recover` asks whether they serve. Since release 0.2.
+/// Name of the record with the members' REST addresses, which `maree-db-server recover` uses to check whether they are
+/// still serving. Since release 0.2.
 pub const MEMBERS: &str = "members";
-/// Name of the record with the groups of all partitions, of which `maree-db-server recover` needs each. Since level 4.
+/// Name of the record with the group ids of all partitions. `maree-db-server recover` needs all of them. Since format
+/// level 4.
 pub const PARTITIONS: &str = "partitions";
 
-/// Why this node's cluster goes on without it. `by`: the address of a node that says so.
+/// Builds the reason shown after the cluster was recovered without this node. `by` is the reporting node's address.
 pub fn recovered_without(by: &str) -> Reason {
     Reason {
         code: "RECOVERED".into(),
         message: format!(
-            "this node's cluster had lost its majority and was recovered without it, says {by}. Keep a copy of the data directory: it may have writes that \
-             the others lack. Then stop the node, empty the directory, start it, and run on any member: maree-db-cli cluster add-node ADDR"
+            "{by} reports that the cluster lost its majority and was recovered without this node. Keep a copy of the data directory: it may contain writes that the other nodes are missing. Then stop this node, empty the directory, start the node, and run on any member: maree-db-cli cluster add-node ADDR"
         ),
     }
 }
 
-/// Why a node takes part in nothing whose record of this name cannot be read.
+/// Builds the reason shown when a node cannot participate because the named record is unreadable.
 pub fn record_damaged(name: &str) -> Reason {
     Reason {
         code: "RECORD_DAMAGED".into(),
-        message: format!("the record '{name}' of the data directory cannot be read"),
+        message: format!("cannot read the record '{name}' in the data directory: stop the node, leave its files unchanged, and see docs/runbooks/lost-node.md"),
     }
 }
 
-/// Why a node that was removed serves nothing.
+/// Builds the reason shown by a node that was removed from its cluster.
 pub fn removed(cluster: RandomId, name: &str, is_bft: bool) -> Reason {
     let deciders = super::mode::deciders(is_bft);
     Reason {
         code: "REMOVED".into(),
         message: format!(
-            "'{name}' was removed from cluster {cluster} and serves nothing any more; its files are kept. To add it again as a new node: stop it, empty \
-             its data directory, start it, and run on {deciders}: maree-db-cli cluster add-node ADDR"
+            "'{name}' was removed from cluster {cluster} and no longer serves requests; its files are kept. To add it again as a new node, stop it, empty its data directory, start it, and run on {deciders}: maree-db-cli cluster add-node ADDR"
         ),
     }
 }
@@ -59,8 +60,8 @@ pub fn removed(cluster: RandomId, name: &str, is_bft: bool) -> Reason {
 pub struct Identity {
     /// Id of the data directory.
     pub incarnation: RandomId,
-    /// The name under which it was first started.
+    /// The name under which the node was first started.
     pub name: String,
-    /// The node's cluster; `None`: it is not formed yet.
+    /// The node's cluster, or `None` if it is not formed yet.
     pub formed: Option<InitialCluster>,
 }

@@ -1,10 +1,11 @@
-//! A cluster that has lost most of its members for good: one that is left begins a new cluster with what it has.
+//! Recovery from the permanent loss of a majority: one surviving member starts a new cluster from its own data.
 //!
-//! `maree-db-server recover apply` leaves a request in the stopped node's directory. At its next start the node takes the new cluster's id, with itself as
-//! the only member, and gives each of its groups an entry that says the same, behind all that its log has. Only then do the groups run. Each step is
-//! repeated after a crash, until the record `recovered` is there.
+//! `maree-db-server recover apply` leaves a request in the stopped node's data directory. On its next start, the node
+//! adopts the new cluster id with itself as the only member, and appends a matching membership entry to the log of each
+//! group. Only then do the groups start. After a crash, every step is repeated until the `recovered` record exists.
 //!
-//! REC-1: the new cluster has another id. So the lost members, should they come back, are another cluster, and never half of this one.
+//! REC-1: the new cluster has a different id. If the lost members come back, they are a separate cluster and can never
+//! act as part of this one.
 
 use super::{Bootstrap, Identity};
 use crate::members::InitialCluster;
@@ -12,12 +13,12 @@ use mareedb_ipc::wire::lasting::log::NodeRecord;
 use mareedb_ipc::wire::{RandomId, decode, encode};
 use serde::{Deserialize, Serialize};
 
-/// Name of the record with the [`Request`], which storaged makes of a file.
+/// Name of the record with the pending [`Request`], which storaged creates from a file.
 pub const REQUEST: &str = "recover";
-/// Name of the record with the [`Request`] that was carried out. Since release 0.2.
+/// Name of the record with the completed [`Request`]. Since release 0.2.
 pub const DONE: &str = "recovered";
 
-/// Asks a node to begin a new cluster with what it has.
+/// A request to start a new cluster from this node's data.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Request {
     /// The cluster that has lost its majority.
@@ -26,7 +27,7 @@ pub struct Request {
     pub cluster: RandomId,
 }
 
-/// Where a recovery is.
+/// The progress of a recovery.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Recovery {
     pub(super) request: Request,
@@ -34,7 +35,7 @@ pub(super) struct Recovery {
 }
 
 impl Recovery {
-    /// By the records, of which a damaged one counts as none: the file may be anything.
+    /// Reads the recovery state from the records. A malformed record is ignored, because the file may contain anything.
     pub(super) fn of(records: &[NodeRecord], identity: &Identity) -> Option<Recovery> {
         let request = |name: &str| -> Option<Request> {
             let record = records.iter().find(|record| record.name == name)?;
@@ -66,17 +67,17 @@ impl Recovery {
 }
 
 impl Bootstrap {
-    /// Whether a recovery is under way: the groups get their new member before they run.
+    /// Whether a recovery is in progress, in which case the groups get their new membership before they start.
     pub fn is_recovering(&self) -> bool {
         self.recovery.is_some_and(|recovery| !recovery.is_done)
     }
 
-    /// The cluster that this one goes on for, since it has lost its majority.
+    /// Returns the id of the cluster that lost its majority and was recovered as this one.
     pub fn recovered_from(&self) -> Option<RandomId> {
         self.recovery.map(|recovery| recovery.request.before)
     }
 
-    /// The record that ends a recovery. To be saved once all groups have their new member.
+    /// Returns the record that completes a recovery. Save it once all groups have their new membership.
     pub fn recovery_done(&self) -> Option<NodeRecord> {
         let recovery = self.recovery.filter(|recovery| !recovery.is_done)?;
         Some(NodeRecord { name: DONE.into(), value: encode(&recovery.request).into() })
@@ -85,7 +86,7 @@ impl Bootstrap {
     pub(super) fn recovery_saved(&mut self) {
         if let Some(recovery) = &mut self.recovery {
             recovery.is_done = true;
-            tracing::warn!(cluster = %recovery.request.cluster, before = %recovery.request.before, "this node has begun a new cluster with what it has");
+            tracing::warn!(cluster = %recovery.request.cluster, before = %recovery.request.before, "recovery complete: started a new cluster from this node's data");
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Limits on what strangers can make a node remember. `tests/model/bootstrap` forms whole clusters.
+//! Tests the limits on the state that unknown nodes can make a node hold. `tests/model/bootstrap` forms whole clusters.
 
 use super::*;
 use crate::testing::formed;
@@ -15,7 +15,7 @@ fn started(peers: &[String]) -> Bootstrap {
     bootstrap
 }
 
-/// Before there is a cluster anybody may send hellos that name any addresses.
+/// Until a cluster is formed, any host can send hellos that list arbitrary addresses.
 #[test]
 fn a_bounded_number_of_strangers_is_remembered_beside_configured_nodes() {
     let own = ["node2:7001".to_owned(), "node3:7001".to_owned(), "node4:7001".to_owned()];
@@ -40,8 +40,8 @@ fn a_bounded_number_of_strangers_is_remembered_beside_configured_nodes() {
     }
     let crowd: Vec<String> = (0..=PEERS_MAX).map(|peer| format!("10.3.{peer}")).collect();
     send_hello(&mut bootstrap, &own[2], 4, crowd);
-    assert!(!bootstrap.is_met(&own[2]), "it names too many");
-    // Configured nodes are remembered, also if they are configured by another address than they name.
+    assert!(!bootstrap.is_met(&own[2]), "the hello lists too many peers");
+    // Configured nodes are remembered even if their configured and advertised addresses differ.
     send_hello(&mut bootstrap, &own[0], 2, vec!["10.9.9.9:7001".into()]);
     bootstrap.connected(&own[1], RandomId(3), None);
     send_hello(&mut bootstrap, "10.0.0.3:7001", 3, Vec::new());
@@ -50,12 +50,12 @@ fn a_bounded_number_of_strangers_is_remembered_beside_configured_nodes() {
     let targets = bootstrap.targets();
     assert_eq!(targets.len(), PEERS_MAX);
     assert!(own.iter().all(|addr| targets.contains(addr)));
-    assert!(targets.contains("10.9.9.9:7001"), "an address that they name");
+    assert!(targets.contains("10.9.9.9:7001"), "an address listed by a configured node must be dialled");
     assert_eq!(bootstrap.hellos.len(), PEERS_MAX);
     assert!(bootstrap.dialled.len() <= PEERS_MAX);
 }
 
-/// Anybody who knows the cluster's id may send an acceptance.
+/// Any host that knows the cluster id can send an acceptance.
 #[test]
 fn only_members_acceptances_are_remembered() {
     let mut bootstrap = started(&["10.0.0.2:7001".to_owned(), "10.0.0.3:7001".to_owned()]);

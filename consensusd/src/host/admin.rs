@@ -1,5 +1,5 @@
-//! Requests of operators that change the members. Each waits until it is refused, or until its change is in the rows: then it is a job, which
-//! whoever coordinates carries out.
+//! Handles operators' membership requests. A request is pending until it is rejected or its change is written to the
+//! metadata. From then on it is a job, which the current coordinator executes.
 
 use super::Host;
 use crate::gateway_replies::Call;
@@ -16,7 +16,7 @@ use mareedb_ipc::wire::lasting::members::{
 };
 use mareedb_ipc::wire::peer::DownReason;
 
-/// Requests that may wait.
+/// Maximum number of pending requests.
 const WAITING_MAX: usize = 64;
 
 /// A request that has no reply yet.
@@ -25,9 +25,9 @@ pub(super) struct Waiting {
     pub(super) request: MembersRequest,
     pub(super) since: u64,
     pub(super) until: u64,
-    /// Whether its change is in the rows.
+    /// Whether the change has been written to the metadata.
     is_written: bool,
-    /// Whether it was logged: it may be tried again.
+    /// Whether the request has been logged, so that a retry does not log it again.
     is_logged: bool,
 }
 
@@ -35,13 +35,13 @@ pub(super) fn not_ready(why: &str) -> MembersError {
     MembersError::new(RefusalKind::NotReady, why, "Try again in a moment.")
 }
 
-/// A new cluster is not yet at the level of its release.
+/// Builds the error for a new cluster that has not yet reached the format level of its release.
 fn level_is_awaited(rows: &Rows, seen: &AllSeen) -> MembersError {
     let missing: Vec<&str> = who_has_not_saved(rows, seen).collect();
     if missing.is_empty() {
         return not_ready("the cluster has just formed");
     }
-    let why = format!("the cluster waits for {}, to use what its release can store", missing.join(", "));
+    let why = format!("the cluster is waiting for {} before it enables the data format of this release", missing.join(", "));
     let is_away = |name: &&&str| {
         let id = rows.named(name).map(|(id, _)| id);
         let seen = id.and_then(|id| seen.get(&id));
@@ -51,13 +51,13 @@ fn level_is_awaited(rows: &Rows, seen: &AllSeen) -> MembersError {
         Some(name) => MembersError::new(
             RefusalKind::NotReady,
             why,
-            format!("Start it. If it is gone for good: maree-db-cli cluster remove-node {name} --force."),
+            format!("Start {name}. If it is permanently lost, run: maree-db-cli cluster remove-node {name} --force."),
         ),
         None => not_ready(&why),
     }
 }
 
-/// What becomes of a request at a look.
+/// The result of evaluating a pending request.
 enum Found {
     Reply(Result<(), MembersError>),
     Write(Rows),
@@ -68,7 +68,7 @@ impl Host {
     pub(super) fn members_requested(&mut self, call: Call, request: MembersRequest) {
         let now = self.now();
         if self.requests.len() >= WAITING_MAX {
-            let why = not_ready("too many requests wait");
+            let why = not_ready("too many membership requests are pending");
             return self.replies.members(call, Err(why));
         }
         self.requests.push(Waiting {
@@ -82,7 +82,7 @@ impl Host {
         self.coordinator_looks_at_once();
     }
 
-    /// Refuses what waits, since another node coordinates, or none yet.
+    /// Rejects pending requests because this node is not the coordinator, or not yet.
     pub(super) fn refuse_requests(&mut self, now: u64) {
         if self.requests.is_empty() {
             return;
@@ -102,13 +102,13 @@ impl Host {
         self.reach_for(&[]);
     }
 
-    /// Looks at the requests in turn. `true`: one of them changes the rows.
+    /// Evaluates the pending requests in order. Returns `true` if one of them changes the metadata.
     pub(super) fn serve_requests(&mut self, rows: &Rows, seen: &AllSeen, now: u64) -> bool {
         let mut changes = None;
         let requests = std::mem::take(&mut self.requests);
         let mut left = Vec::new();
         for mut waiting in requests {
-            // A split is done when its partition has a leader.
+            // A split is complete only when the new partition has a leader.
             let is_partition = matches!(waiting.request.action, MembersAction::Partition(_));
             let found = if waiting.is_written && !is_partition {
                 Found::Reply(Ok(()))
@@ -122,14 +122,14 @@ impl Host {
                     let reply: MembersReply = result.map(|()| self.jobs(rows, seen));
                     self.replies.members(waiting.call, reply);
                 }
-                // Who asked has given up.
+                // The caller has timed out.
                 Found::Write(_) if now >= waiting.until => {
-                    let why = not_ready("another change of the members took too long");
+                    let why = not_ready("timed out waiting for another membership change");
                     self.replies.members(waiting.call, Err(why));
                 }
                 Found::Write(next) => {
                     if !std::mem::replace(&mut waiting.is_logged, true) {
-                        tracing::info!(by = waiting.request.by, action = %waiting.request.action, "an operator changes the cluster");
+                        tracing::info!(by = waiting.request.by, action = %waiting.request.action, "applying a cluster change requested by an operator");
                     }
                     let act = Act { by: waiting.request.by.clone(), what: waiting.request.action.to_string() };
                     changes = Some((next.change_by(rows, &act), waiting.call));
@@ -147,7 +147,7 @@ impl Host {
         true
     }
 
-    /// Dials the nodes that requests want to add.
+    /// Dials the nodes that pending requests ask to add.
     pub(super) fn reach_for_newcomers(&mut self) {
         let wanted = self.requests.iter();
         let wanted = wanted.filter_map(|waiting| match &waiting.request.action {
@@ -158,7 +158,7 @@ impl Host {
         self.reach_for(&wanted);
     }
 
-    /// Notes that a request's change is in the rows.
+    /// Records that a request's change has been written to the metadata.
     pub(super) fn request_written(&mut self, call: Call) {
         for waiting in &mut self.requests {
             waiting.is_written |= waiting.call == call;
@@ -168,7 +168,7 @@ impl Host {
     fn look_at(&self, waiting: &Waiting, rows: &Rows, seen: &AllSeen, now: u64) -> Found {
         let voters = self.voters();
         let action = &waiting.request.action;
-        // A new cluster does so in its first second; nobody has to finish an upgrade.
+        // A new cluster raises its format level by itself in its first second, so there is no upgrade to finalize.
         let waits = matches!(
             action,
             MembersAction::Add { .. } | MembersAction::Remove { force: false, .. } | MembersAction::Partition(_)
@@ -186,8 +186,8 @@ impl Host {
                     Ok(Answer::Wait(_)) if now < waiting.until => return Found::Wait,
                     Ok(Answer::Wait(what)) => Err(MembersError::new(
                         RefusalKind::NotReady,
-                        format!("it waits for {what}"),
-                        "maree-db-cli partition list shows what is under way. The same command can be repeated.",
+                        format!("timed out waiting for {what}"),
+                        "Check the progress with maree-db-cli partition list. It is safe to repeat the command.",
                     )),
                     Ok(Answer::Write(next)) => Ok(Some(next)),
                     Ok(Answer::Done) => Ok(None),
@@ -204,7 +204,7 @@ impl Host {
                 let Some(formed) = self.cluster.formed() else {
                     return Found::Wait;
                 };
-                // With spread partitions it gets what it has room for.
+                // With spread placement, the node receives only the partitions that it has space for.
                 let needs_all = rows.placement.spread.is_none() || *reads_only;
                 let data_bytes = self.storage_board.get(Gauge::DataBytes) * u64::from(needs_all);
                 add.apply(rows, &newcomer, formed.cluster, data_bytes)
@@ -212,7 +212,7 @@ impl Host {
             MembersAction::Remove { name, force } => requests::remove(rows, seen, &voters, name, *force),
             MembersAction::Cancel { name } => requests::cancel(rows, &voters, name).map(Some),
             MembersAction::Guard { .. } => {
-                Err(MembersError::new(RefusalKind::Precondition, "guards need BFT mode", "See docs/bft.md."))
+                Err(MembersError::new(RefusalKind::Precondition, "guards require BFT mode", "See docs/bft.md."))
             }
             MembersAction::Finalize => requests::finalize(rows, seen),
             MembersAction::SetPolicy { replaces, policy, .. } => {
@@ -238,30 +238,30 @@ impl Host {
         }
     }
 
-    /// The node at an address, once it has answered and reported its state since then: before, another one may have been there. One that cannot be
-    /// added reports nothing, and is refused for what it is.
+    /// Returns the node at `addr` once it has responded and has reported its state after `since`. An earlier report may
+    /// be from another node. A node that cannot be added sends no report, and is rejected based on its identity.
     pub(super) fn newcomer(&self, addr: &str, rows: &Rows, since: u64) -> Result<Newcomer, MembersError> {
         if addr == self.cluster.addr() {
-            let what = format!("the node at {addr} is a member already: {}", self.cluster.identity().name);
-            return Err(MembersError::new(RefusalKind::IsMember, what, "There is nothing to do."));
+            let what = format!("the node at {addr} is already a member: {}", self.cluster.identity().name);
+            return Err(MembersError::new(RefusalKind::IsMember, what, "No action is needed."));
         }
         let peer = self.peers.get(addr);
         if peer.is_some_and(|peer| peer.down_reason == Some(DownReason::Rejected)) {
             let what = format!(
-                "the node at {addr} turns this cluster away: it belongs to another one, or speaks another peer protocol"
+                "the node at {addr} rejects connections from this cluster: it belongs to another cluster or uses a different peer protocol"
             );
-            let remedy = "If its data is not needed: stop it, empty its data directory, start it, and add it then.";
+            let remedy = "If its data is not needed, stop it, empty its data directory, start it, and then add it.";
             return Err(MembersError::new(RefusalKind::Precondition, what, remedy));
         }
-        let remedy = "Start the node, and see there: maree-db-cli cluster status. One that was removed answers nobody until its data directory is emptied.";
+        let remedy = "Start the node and run maree-db-cli cluster status on it. A removed node does not respond until its data directory is emptied.";
         let hello = peer.filter(|peer| peer.up).and_then(|peer| peer.hello.clone());
         let Some(hello) = hello else {
             let why = match peer.and_then(|peer| peer.down_reason) {
                 Some(DownReason::Tls) => {
-                    "TLS fails between them, and maree-db-cli node status says why on each".to_owned()
+                    "the TLS connection failed; run maree-db-cli node status on both nodes to see why".to_owned()
                 }
                 Some(why) => format!("{why:?}").to_lowercase(),
-                None => "no answer".to_owned(),
+                None => "no response".to_owned(),
             };
             let what = format!("{} cannot reach a node at {addr}: {why}", self.cluster.identity().name);
             return Err(MembersError::new(RefusalKind::Precondition, what, remedy));
@@ -270,7 +270,7 @@ impl Host {
         let reached = self.peers.get(named);
         if !self.peers.is_run(named, hello.start) {
             let what = format!(
-                "the node at {addr} says that it is at {named}, where {} does not find it",
+                "the node at {addr} advertises {named}, but {} cannot reach it there",
                 self.cluster.identity().name
             );
             let remedy = "Correct its server.advertise_addr, and restart it.";
@@ -281,18 +281,18 @@ impl Host {
         let node = &hello.identity;
         let is_new = node.cluster.is_none() && rows.with_directory(node.incarnation).is_none();
         if report.is_none() && is_new && hello.has_release(0, 2) {
-            let what = format!("the node at {addr} has not reported its state: it cannot reach this one");
-            let remedy = "Check the network and its firewall in both directions.";
+            let what = format!("the node at {addr} has not reported its state: it cannot reach this node");
+            let remedy = "Check the network and firewall rules in both directions.";
             return Err(MembersError::new(RefusalKind::Precondition, what, remedy));
         }
         if report.as_ref().is_some_and(|report| report.is_bft != self.bft.is_some()) {
-            let what = format!("the node at {addr} has another cluster.bft_mode than this cluster");
-            return Err(MembersError::new(RefusalKind::Precondition, what, "Correct its file, and restart it."));
+            let what = format!("the node at {addr} has a different cluster.bft_mode from this cluster");
+            return Err(MembersError::new(RefusalKind::Precondition, what, "Correct its configuration file and restart it."));
         }
         Ok(Newcomer { hello, report })
     }
 
-    /// Greets the nodes that are to be added: they may know no member that they could dial.
+    /// Sends hellos to the nodes that are being added, because they may not know any member's address.
     pub(super) fn greet_newcomers(&self) {
         let Some(bootstrap) = self.cluster.bootstrap() else {
             return;
@@ -305,7 +305,7 @@ impl Host {
         }
     }
 
-    /// Whether a member that has joined is still to get a vote, or to take another one's place.
+    /// Whether a member that has joined has yet to become a voter or to replace another member.
     fn is_settling(&self, id: NodeId, rows: &Rows, seen: &AllSeen) -> bool {
         let replaces = rows.nodes.get(&id).and_then(|row| row.replaces);
         let wanted = self.cluster.my_id();
@@ -323,13 +323,13 @@ impl Host {
             1 => "1 partition to be reassigned".to_owned(),
             count => format!("{count} partitions to be reassigned"),
         };
-        // A voter stays until these can take its place.
+        // A leaving voter stays until these nodes can replace it.
         let voters = self.voters();
         let late = voters::catching_up(&voters, rows, seen);
         let late: Vec<&str> = late.map(|row| row.facts.name.as_str()).collect();
         let late = match &late[..] {
             [] => String::new(),
-            names => format!("{} to have all of the data", names.join(", ")),
+            names => format!("{} to catch up", names.join(", ")),
         };
         let lacks_room = |id: &NodeId, (done, total_bytes): (u64, u64)| {
             let report = seen.get(id).and_then(|seen| seen.report.as_ref());
@@ -337,7 +337,7 @@ impl Host {
             let left = total_bytes.saturating_sub(done);
             (free > 0 && free < left).then(|| {
                 let (free, left) = (free >> 20, left >> 20);
-                format!("room on its disk, which has {free} MiB free: {left} MiB are to come")
+                format!("disk space on the node ({free} MiB free, {left} MiB left to copy)")
             })
         };
         let under_way =
@@ -356,7 +356,7 @@ impl Host {
                     "" if row.state == NodeState::Leaving && rows.replicas_on(*id) > 0 => to_move(*id),
                     "" if row.state == NodeState::Joining => lacks_room(id, progress(*id)).unwrap_or_else(|| {
                         let is_sealed = self.groups.common().any(|it| self.tamperlock.is_sealing(it.group()));
-                        if is_sealed { "a seal that confirms its copy".into() } else { String::new() }
+                        if is_sealed { "a seal to confirm the node's replica".into() } else { String::new() }
                     }),
                     other => other.to_owned(),
                 },

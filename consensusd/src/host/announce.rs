@@ -1,4 +1,4 @@
-//! Announcements: pings to the other nodes, the view and the addresses of peers to gatewayd.
+//! Sends periodic announcements: pings to the other nodes, and the cluster view and peer addresses to gatewayd.
 
 use super::Host;
 use super::timer::Timer;
@@ -15,12 +15,12 @@ use mareedb_ipc::wire::{GroupId, META_GROUP, NodeId, RandomId, ReplicaId};
 use std::collections::BTreeMap;
 
 const PING_MS: u64 = 300;
-/// The whole view is sent at least so often.
+/// Maximum interval between sends of the full view.
 const VIEW_MS: u64 = 200;
-/// The view is built at least so often; a change of leadership is seen in each turn.
+/// Interval at which the view is rebuilt. Leadership changes are detected in every loop iteration.
 const BUILD_MS: u64 = 20;
 
-/// How long followers take for appends is sent so often.
+/// Interval at which the followers' append latencies are sent.
 const APPENDS_MS: u64 = 1_000;
 
 /// A group, the role of this node's replica, the leader and its term.
@@ -29,13 +29,13 @@ type GroupLeadership = (GroupId, State, Option<ReplicaId>, u64);
 pub(super) struct Announcer {
     run: u64,
     sent_view: Option<ClusterView>,
-    /// As it was when the view was last built.
+    /// The leadership of each group when the view was last built.
     leadership: Vec<GroupLeadership>,
     sent_targets: Option<(NodeIdentity, Vec<Target>, Vec<RandomId>)>,
     ping: Timer,
     view: Timer,
     build: Timer,
-    /// Until then nobody looks for changes of leadership.
+    /// Defers the next check for leadership changes.
     batch: Timer,
     appends: Timer,
     sent_appends: Vec<(NodeId, Counted)>,
@@ -44,7 +44,7 @@ pub(super) struct Announcer {
 impl Announcer {
     pub(super) fn new() -> Announcer {
         Announcer {
-            run: u64::try_from(RandomId::draw().0 >> 64).expect("half of 128 bits"),
+            run: u64::try_from(RandomId::draw().0 >> 64).expect("the upper half of a u128 fits in u64"),
             sent_view: None,
             leadership: Vec::new(),
             sent_targets: None,
@@ -120,7 +120,7 @@ impl Host {
         }
     }
 
-    /// Tells gatewayd how long followers took for appends, if there were some.
+    /// Sends the followers' append latencies to gatewayd if there are new samples.
     pub(super) fn send_appends(&mut self, now: u64) {
         if !self.announcer.appends.fires(now, APPENDS_MS) {
             return;
@@ -152,7 +152,8 @@ impl Host {
             .collect()
     }
 
-    /// The view is not built in every turn: a turn takes some microseconds.
+    /// Sends the view to gatewayd when it changes or is due. The view is not rebuilt in every loop iteration, because
+    /// an iteration takes only microseconds.
     pub(super) fn send_view(&mut self, now: u64) {
         let batch_ms = self.batch_ms();
         if !self.announcer.batch.fires(now, batch_ms) {
@@ -168,7 +169,7 @@ impl Host {
         if std::mem::replace(&mut self.announcer.leadership, leadership) != self.announcer.leadership {
             self.report_soon(now);
         }
-        // Each partition takes some microseconds.
+        // Building the view costs a few microseconds per partition.
         let partitions = self.cluster.rows().map_or(0, |rows| rows.partitions.len() as u64);
         self.announcer.build.start(now, partitions.clamp(BUILD_MS, VIEW_MS));
         let mut rejected_by = self.peers.rejected_by();
@@ -205,14 +206,14 @@ impl Host {
             now,
         });
         if self.rows.read_at().is_some() {
-            // There are no rows yet.
+            // The metadata has been read, so a missing policy means that no records exist yet.
             view.access.get_or_insert_default();
         }
         self.note_leader(&view, now);
         self.show_validator(&mut view);
         if apart.is_some() {
             view.ready = false;
-            // Members can still be added.
+            // Keep the meta group so that members can still be added.
             view.groups.retain(|group| group.id.is_meta());
         }
         if self.recovered_without.is_some() || self.cluster.is_removed() {
@@ -225,7 +226,7 @@ impl Host {
         let has_changed = sent.is_none_or(|sent| differs(sent, &view));
         if has_changed || announcer.view.is_due(now) {
             if has_changed {
-                // So that a new leader reports the lags of all nodes at once.
+                // Let a new leader report the lag of all nodes immediately.
                 announcer.ping_at_once();
             }
             announcer.view.start(now, VIEW_MS);
@@ -263,30 +264,28 @@ impl Host {
     }
 }
 
-/// Why a member serves nothing that runs at an address where the others do not look for it.
+/// Builds the reason shown by a member that cannot serve because the others do not know its new address.
 fn moved(addr: &str) -> Reason {
     Reason {
         code: "MEMBER_MOVED".into(),
         message: format!(
-            "this node runs at {addr} now. The others find it there within some seconds if they have that address in cluster.peers, or discover nodes. \
-             If this stays: correct their cluster.peers, and restart them one by one"
+            "this node has moved to {addr}. The other members find it within seconds if their cluster.peers lists that address or discovery is enabled. If this persists, correct their cluster.peers and restart them one at a time"
         ),
     }
 }
 
-/// Why no other node accepts this one. `by`: their addresses.
+/// Builds the reason shown when the other nodes reject this one. `by` holds their addresses.
 fn rejected(by: &[&str]) -> Reason {
     Reason {
         code: "FOREIGN_CLUSTER".into(),
         message: format!(
-            "{} turned this node away, since it belongs to another cluster or speaks another peer protocol (their \
-             logs say which): correct cluster.peers, or run the version that they run; keep the data directory",
+            "{} turned this node away because it belongs to another cluster or uses a different peer protocol (see their logs): correct cluster.peers, or run the same version as they do; keep the data directory",
             by.join(", ")
         ),
     }
 }
 
-/// Whether a view has changed in more than ages and positions.
+/// Whether two views differ in anything other than ages and log positions.
 fn differs(before: &ClusterView, after: &ClusterView) -> bool {
     let without_ages = |view: &ClusterView| {
         let mut view = view.clone();
@@ -315,7 +314,7 @@ fn differs(before: &ClusterView, after: &ClusterView) -> bool {
 mod tests {
     use super::*;
 
-    /// A node with an empty directory cannot take a member's place.
+    /// A node with an empty data directory cannot resume as the same member.
     #[test]
     fn a_rejected_node_is_not_advised_to_empty_its_directory() {
         let Reason { code, message } = rejected(&["10.0.0.2:7001", "10.0.0.3:7001"]);

@@ -1,4 +1,4 @@
-//! The watch on this node's wall clock: a node whose clock is ahead does not lead (ADR 20).
+//! Monitors this node's wall clock. A node whose clock is ahead does not lead (ADR 20).
 
 use super::Host;
 use super::leadership::TransferReason;
@@ -9,32 +9,32 @@ use crate::rpc::frame::Frame;
 use crate::rpc::round_trips::RoundTrips;
 use mareedb_ipc::Gauge;
 
-/// Time between two checks, and between two reports to the other nodes.
+/// Interval between clock checks, and between reports to the other nodes.
 const CHECK_MS: u64 = 1_000;
-/// The same while this node had better not lead, when each check also looks for a group without a leader.
+/// Check interval while this node avoids leadership. Each check then also looks for leaderless groups.
 const CHECK_AHEAD_MS: u64 = 100;
-/// A node that had better not lead campaigns all the same when it has heard no leader for so long.
+/// Time without contact from a leader after which a node campaigns even though it avoids leadership.
 const LEADERLESS_MS: u64 = 2_000;
-/// A node that has just come to lead does not hand back at once: the previous leader may be about to stop.
+/// Time that a new leader waits before transferring leadership back, since the previous leader may be about to stop.
 const SETTLE_MS: u64 = 3_000;
 
 #[derive(Default)]
 pub(super) struct ClockWatch {
     offsets: Offsets,
     round_trips: RoundTrips,
-    /// By how much this node's clock is ahead of a majority's, if that is too much.
+    /// How far this node's clock is ahead of a majority, if the offset exceeds the limit.
     ahead_ms: Option<u64>,
-    /// Set while the clock is ahead, or the node is to lead no more, and all groups have leaders.
+    /// Set while all groups have leaders and this node's clock is ahead or it otherwise avoids leadership.
     bars_campaigns: bool,
     led: usize,
-    /// When this node last came to lead a group.
+    /// When this node last became the leader of a group.
     leading_since: u64,
     check: Timer,
     report: Timer,
 }
 
 impl ClockWatch {
-    /// `ahead_ms`: what the previous run knew. It holds until a majority of clocks disproves it.
+    /// Creates a monitor with the offset from the previous run, which holds until a majority of clocks disproves it.
     pub(super) fn restored(ahead_ms: Option<u64>) -> ClockWatch {
         ClockWatch { ahead_ms, ..ClockWatch::default() }
     }
@@ -64,8 +64,9 @@ impl ClockWatch {
 }
 
 impl Host {
-    /// A leader whose clock is ahead of a majority's by more than `cluster.max_clock_offset_ms` hands over, and does not
-    /// campaign until it agrees again: revisions would follow that clock, and so would all later ones.
+    /// Checks the clock. A leader that is more than `cluster.max_clock_offset_ms` ahead of a majority transfers
+    /// leadership and does not campaign until its clock agrees again. Otherwise its revisions, and all later ones,
+    /// would follow the wrong clock.
     pub(super) fn watch_clock(&mut self, now: u64) {
         if !self.clocks.check.is_due(now) {
             return;
@@ -96,19 +97,19 @@ impl Host {
         self.clocks.check.start(now, pause_ms);
     }
 
-    /// Whether this node's clock is so far behind that the others' blocks wait for longer than a round lasts, in BFT mode. The others report
-    /// their wall clocks, so a jump that all nodes hold back does not count.
+    /// In BFT mode, whether this node's clock is so far behind that other validators' blocks are delayed for longer
+    /// than a round. Peers report their wall clocks, so a jump that all nodes hold back does not count.
     pub(super) fn is_clock_behind(&self) -> bool {
         let (others, limit_ms) = (self.member_addrs(), 2 * self.config.cluster.max_clock_offset_ms);
         self.clocks.offsets.is_behind(others.iter().map(String::as_str), self.clock.wall_ms(), limit_ms, self.now())
     }
 
-    /// The new `ahead_ms`. Logs a change.
+    /// Returns the new `ahead_ms`, and logs when the clock status changes.
     fn compare_clock(&self, now: u64) -> Option<u64> {
         let limit = self.config.cluster.max_clock_offset_ms;
         let others = self.member_addrs();
         let known = self.clocks.ahead_ms;
-        // With one limit for both, leadership would go back and forth.
+        // Without hysteresis, leadership would flap.
         let limit = if known.is_some() { limit / 2 } else { limit };
         let standing = self.clocks.offsets.standing(others.iter().map(String::as_str), limit, now);
         let ahead = match standing {
@@ -121,15 +122,15 @@ impl Host {
         match (known, ahead) {
             (None, Some(ms)) => tracing::warn!(
                 ahead_ms = ms,
-                "this node's clock is ahead of a majority's: it leads nothing until it is set right"
+                "this node's clock is ahead of the majority; avoiding leadership until the clock is corrected"
             ),
-            (Some(_), None) => tracing::info!("this node's clock agrees with the others'"),
+            (Some(_), None) => tracing::info!("this node's clock agrees with the other members again"),
             _ => {}
         }
         ahead
     }
 
-    /// Sends this node's time to the others, with the echoes of theirs.
+    /// Sends this node's time to each member, with an echo of that member's time.
     pub(super) fn report_clock(&mut self, now: u64) {
         if !self.clocks.report.fires(now, CHECK_MS) {
             return;

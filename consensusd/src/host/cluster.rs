@@ -1,4 +1,4 @@
-//! This node's cluster: bootstrap until it is formed, then its members.
+//! This node's cluster state: bootstrap until the cluster is formed, and its membership afterwards.
 
 use super::Host;
 use super::events::Event;
@@ -21,19 +21,19 @@ pub(super) struct Cluster {
     name: String,
     addr: String,
     rest_addr: String,
-    /// `None` before storaged has reported this node's records, or if `refused` is set.
+    /// The bootstrap state. Absent until storaged has reported this node's records, and when `rejection` is set.
     bootstrap: Option<Bootstrap>,
-    /// Why this node cannot take part in a cluster, by its own records.
+    /// The reason why this node's own records prevent it from participating in a cluster.
     refused: Option<Reason>,
-    /// Whether a member has said that this node was removed.
+    /// Whether a member has reported that this node was removed.
     is_removed: bool,
-    /// As this node has last read them; `None`: it has not, or there are none yet.
+    /// The metadata as last read, or `None` if it has not been read or does not exist yet.
     rows: Option<Rows>,
-    /// By the rows, otherwise those that formed the cluster.
+    /// The members listed in the metadata. Without metadata, the initial members are used instead.
     members: Vec<Member>,
 }
 
-/// This node's address with a port. The supervisor has put the advertised one into the configuration.
+/// Returns this node's address with `port`. The supervisor has written the advertised address into the configuration.
 fn own_addr(config: &Config, port: u16) -> String {
     let server = &config.server;
     let host = server.advertise_addr.as_deref().unwrap_or(&server.listen_addr);
@@ -63,7 +63,7 @@ impl Cluster {
     ) {
         match Bootstrap::new(config, &self.name, &self.addr, &self.rest_addr, records, Box::new(RandomId::draw)) {
             Ok(mut bootstrap) => {
-                // gatewayd may have reported connections before the records came.
+                // gatewayd may have reported connections before the records arrived.
                 for (addr, incarnation) in peers.connected() {
                     let hello = peers.get(addr).and_then(|peer| peer.hello.as_ref());
                     let cluster = hello.and_then(|hello| hello.identity.cluster);
@@ -112,7 +112,7 @@ impl Cluster {
         self.rows.as_ref()
     }
 
-    /// Returns whether they have changed.
+    /// Sets the metadata and returns whether it changed.
     pub(super) fn set_rows(&mut self, rows: Option<Rows>) -> bool {
         let has_changed = rows != self.rows;
         if has_changed {
@@ -125,8 +125,8 @@ impl Cluster {
         has_changed
     }
 
-    /// The members, in the order of their ids; none before the cluster is formed. Until this node has read the rows of the meta group, those
-    /// that formed the cluster.
+    /// Returns the members in id order. The list is empty until the cluster is formed, and holds the initial members
+    /// until this node has read the metadata.
     pub(super) fn members(&self) -> &[Member] {
         match self.formed() {
             Some(formed) if self.rows.is_none() => &formed.members,
@@ -135,8 +135,8 @@ impl Cluster {
         }
     }
 
-    /// Why this node serves no keys although it could: it was tried alone, and its file has made it one of several since. They wait to be added,
-    /// and meanwhile a write would lie on one disk.
+    /// Returns a reason not to serve keys if this node started as a single-node cluster and has since been configured
+    /// for replication. Until the other nodes are added, a write would be stored on only one disk.
     pub(super) fn why_alone(&self, config: &Config) -> Option<Reason> {
         let copies = config.cluster.replication_factor;
         let rows = self.rows.as_ref()?;
@@ -147,27 +147,26 @@ impl Cluster {
         Some(Reason {
             code: "SINGLE_NODE_CLUSTER".into(),
             message: format!(
-                "the data directory belongs to a cluster of this node alone, and its file asks for {copies} copies (cluster.replication_factor). To keep \
-                 its data, start the other nodes, and add each from here: maree-db-cli cluster add-node ADDR. Otherwise stop this node, empty \
-                 its data directory, and start it: then they form a cluster together"
+                "the data directory belongs to a single-node cluster, but cluster.replication_factor requires {copies} replicas. To keep the data, start the other nodes and add each one from this node: maree-db-cli cluster add-node ADDR. Otherwise stop this node, empty its data directory, and start it again, so that the nodes form a new cluster together"
             ),
         })
     }
 
-    /// All members but this one.
+    /// Returns all members except this node.
     pub(super) fn others(&self) -> impl Iterator<Item = &Member> {
         let me = self.my_id();
         let members = self.members().iter();
         members.filter(move |member| Some(member.id) != me)
     }
 
-    /// Where this node says that it can be dialled.
+    /// Returns this node's advertised address.
     pub(super) fn addr(&self) -> &str {
         &self.addr
     }
 
-    /// Whether a node belongs to this cluster, by what it says of itself. One that is in no row counts: this node may have been away when it
-    /// was added, and learns of it only from frames that it takes (MEM-2).
+    /// Whether a node belongs to this cluster, according to the identity that it presents. A node without a member
+    /// record is accepted: it may have been added while this node was offline, and this node can learn of it only from
+    /// frames that it accepts (MEM-2).
     pub(super) fn is_member(&self, node: &NodeIdentity) -> bool {
         let (Some(formed), Some(id)) = (self.formed(), node.id) else {
             return false;
@@ -182,12 +181,12 @@ impl Cluster {
         node.cluster == Some(formed.cluster) && !removed && counts
     }
 
-    /// Whether a member has told this node that it was removed.
+    /// Whether a member has reported that this node was removed.
     pub(super) fn is_removed(&self) -> bool {
         self.is_removed
     }
 
-    /// Addresses that bootstrap keeps connections with.
+    /// Returns the addresses to which bootstrap maintains connections.
     pub(super) fn bootstrap_targets(&self) -> BTreeSet<String> {
         let bootstrap = self.bootstrap();
         bootstrap.map_or_else(BTreeSet::new, Bootstrap::targets)
@@ -207,12 +206,12 @@ impl Host {
             self.cluster.start(&self.config, records, &self.peers, found);
         }
         self.board.set(Gauge::Ready, 1);
-        // Existing replicas are started in this very turn.
+        // Start the existing replicas in this loop iteration.
         self.maintenance.expire();
         self.ping();
     }
 
-    /// Takes where discovery finds nodes now.
+    /// Updates the addresses of the discovered nodes.
     pub(super) fn nodes_found(&mut self, addrs: Vec<String>, elsewhere: Vec<String>) {
         if let Some(bootstrap) = &mut self.cluster.bootstrap {
             bootstrap.set_found(&addrs, &elsewhere);
@@ -228,7 +227,7 @@ impl Host {
         }
     }
 
-    /// A member says that this node was removed. It ends its replicas once that is on its disk.
+    /// Handles a member's notice that this node was removed. The replicas stop once the notice is durable.
     pub(super) fn told_of_removal(&mut self, cluster: RandomId) {
         let formed = self.cluster.formed().map(|formed| formed.cluster);
         if formed == Some(cluster) && !std::mem::replace(&mut self.cluster.is_removed, true) {
@@ -238,7 +237,7 @@ impl Host {
         }
     }
 
-    /// REC-1: notes that a node has recovered the cluster without this one, which serves nothing then, after a restart neither.
+    /// REC-1: records that the cluster was recovered without this node, which then stops serving, even after a restart.
     pub(super) fn cluster_was_recovered(&self, by: &str) {
         if let Some(formed) = self.cluster.formed() {
             let value = encode(&(formed.cluster, by)).into();
@@ -247,12 +246,12 @@ impl Host {
         }
     }
 
-    /// Notes that a record cannot be read: this node takes part in nothing.
+    /// Stops this node from participating because the named record is unreadable.
     pub(super) fn record_damaged(&mut self, name: &str) {
         self.cluster.refused = Some(record_damaged(name));
     }
 
-    /// Stores where the members answer clients.
+    /// Stores the members' REST addresses.
     pub(super) fn save_members(&self) {
         let members = self.cluster.members().iter();
         let addrs: Vec<&str> = members.map(|member| member.facts.rest_addr.as_str()).collect();
@@ -261,7 +260,7 @@ impl Host {
         self.carry_out(vec![Action::Save(NodeRecord { name, value })]);
     }
 
-    /// Ends this node's part in its cluster.
+    /// Stops participating in the cluster.
     fn leave_cluster(&mut self) {
         let Some(formed) = self.cluster.formed() else {
             return;
@@ -283,14 +282,14 @@ impl Host {
             let actions = bootstrap.saved(name);
             self.carry_out(actions);
         }
-        // A level comes into force when all have reported that they have saved it.
+        // A format level takes effect once all nodes have reported saving it.
         self.announcer.ping_at_once();
         self.maintenance.expire();
     }
 
-    /// `is_member`: whether a member has sent it.
+    /// Handles a bootstrap message. `is_member` is true if the sender is a member.
     pub(super) fn bootstrap_message(&mut self, from: &NodeIdentity, is_member: bool, message: Message, now: u64) {
-        // SEC-4: that is saved, so the word of a node that is in no row here will not do.
+        // SEC-4: a removal is persisted, so it is not accepted from a node without a local member record.
         let is_known = !self.requires_tls() || self.cluster.others().any(|member| Some(member.id) == from.id);
         if let (Message::Removed(cluster), true) = (&message, is_member && is_known) {
             return self.told_of_removal(*cluster);
@@ -301,7 +300,7 @@ impl Host {
         }
     }
 
-    /// Ends a recovery once all groups have their new member.
+    /// Completes a recovery once all groups have their new membership.
     pub(super) fn end_recovery(&mut self) {
         if self.groups.are_complete() {
             self.save_in_bootstrap(|bootstrap| bootstrap.recovery_done().map(Action::Save));
@@ -313,7 +312,7 @@ impl Host {
         self.carry_out(action.into_iter().collect());
     }
 
-    /// A message of bootstrap as this node's mode has it.
+    /// Wraps a bootstrap message in the frame for this node's consensus mode.
     pub(super) fn bootstrap_frame(&self, message: &Message) -> Frame {
         match self.bft {
             Some(_) => Frame::BftBootstrap(encode(message).into()),
@@ -321,11 +320,11 @@ impl Host {
         }
     }
 
-    /// Takes a message of bootstrap from a node of the other mode.
+    /// Handles a bootstrap message from a node in the other consensus mode.
     pub(super) fn other_mode_heard(&mut self, from: &NodeIdentity, now: u64) {
         if let Some(bootstrap) = &mut self.cluster.bootstrap {
             bootstrap.refuse(modes_differ(from, self.bft.is_some()), now);
-            // A hello in this mode tells it the same. It has no cluster, and so does not answer in turn.
+            // A hello in this mode shows the sender the mismatch. The sender has no cluster, so it does not reply.
             if bootstrap.formed().is_some() && from.cluster.is_none() {
                 let hello = Action::Send(from.addr.clone(), bootstrap.hello());
                 self.carry_out(vec![hello]);
@@ -333,7 +332,7 @@ impl Host {
         }
     }
 
-    /// Saves a node record. [`Host::record_saved`] follows.
+    /// Saves a node record, and calls [`Host::record_saved`] once it is durable.
     pub(super) fn save_record(&self, record: NodeRecord) {
         self.carry_out(vec![Action::Save(record)]);
     }

@@ -1,4 +1,5 @@
-//! Changes the members: the meta group's leader brings rows and memberships together, one step at a time (see [`crate::members`]).
+//! The coordinator, which runs on the meta group's leader. It reconciles the metadata and the group memberships one
+//! step at a time (see [`crate::members`]).
 
 use super::Host;
 use super::events::Event;
@@ -22,23 +23,23 @@ use std::time::Duration;
 
 const LOOK_MS: u64 = 100;
 
-/// A step that is not committed by then is given up, and looked at again.
+/// Time after which an uncommitted step is abandoned and planned again.
 const STEP_LIMIT: Duration = Duration::from_secs(10);
 
 #[derive(Default)]
 pub(super) struct Coordinator {
     look: Timer,
-    /// When each node was last online, or else since when this node coordinates.
+    /// When each node was last online, or else when this node became the coordinator.
     heard_at: BTreeMap<NodeId, u64>,
-    /// When each node was last online with a disk that writes, or else since when this node coordinates.
+    /// When each node was last online with a working disk, or else when this node became the coordinator.
     able_at: BTreeMap<NodeId, u64>,
-    /// Since when each node is fit to lead.
+    /// When each node became fit to lead.
     fit_since: BTreeMap<NodeId, u64>,
-    /// Groups with a step under way.
+    /// Groups with a membership change in progress.
     changing: BTreeSet<GroupId>,
-    /// The term and the level in which each group was last raised to it.
+    /// The term and format level of each group's latest level raise.
     levels: BTreeMap<GroupId, (u64, u32)>,
-    /// What the last look has found to wait for.
+    /// The condition that the last reconciliation was waiting for.
     waits_for: String,
 }
 
@@ -52,7 +53,7 @@ impl Coordinator {
     }
 }
 
-/// Whether the last change of a group's members is committed.
+/// Whether a group's latest membership change is committed.
 fn is_committed(status: &Status) -> bool {
     let committed = status.committed;
     let since = status.members.since();
@@ -60,16 +61,16 @@ fn is_committed(status: &Status) -> bool {
 }
 
 impl Host {
-    /// Whether this node leads all groups without a row, and knows the rows as they are now.
+    /// Whether this node leads all groups without a partition record and has up-to-date metadata.
     pub(super) fn coordinates(&self) -> bool {
         let mut groups = self.groups.common();
         let bootstrap = self.cluster.bootstrap();
-        // The next start would make this node the only member again.
+        // During a recovery, the next start would make this node the only member again.
         let recovers = bootstrap.is_some_and(Bootstrap::is_recovering);
         let meta = self.groups.get(META_GROUP);
         let term = meta.and_then(|meta| meta.raft().leading_term());
-        // MEM-1: what a leader has applied is all that was committed once an entry of its own term is among it, and all that its log had if it was
-        // restarted in that term.
+        // MEM-1: a leader has applied all committed entries once it has applied an entry of its own term. If it
+        // restarted in that term, it must also have applied everything that was in its log.
         let applied = meta.and_then(Replica::applied);
         let applied = applied.filter(|applied| {
             let is_all = |meta: &Replica| meta.raft().not_before_restart(*applied) == *applied;
@@ -82,7 +83,7 @@ impl Host {
             && applied.is_some_and(|applied| self.rows.are_read_at(applied.index))
     }
 
-    /// What this node tells the others of itself; `None`: its key is not durable yet.
+    /// Builds this node's report for its peers. Returns `None` if its key is not durable yet.
     pub(super) fn report(&self) -> Option<NodeReport> {
         let bootstrap = self.cluster.bootstrap()?;
         let (public_key, first_level) = bootstrap.key()?;
@@ -100,7 +101,7 @@ impl Host {
         })
     }
 
-    /// What is known of a node.
+    /// Returns the currently observed state of a node.
     fn see(&self, id: NodeId, heard_at: u64, now: u64) -> Seen {
         let mut seen = Seen { is_close: true, follows: true, ..Seen::default() };
         for replica in self.groups.common() {
@@ -114,7 +115,7 @@ impl Host {
             seen.follows &= is_close || !is_there;
             seen.has_replicas |= is_there || !is_committed(&status);
         }
-        // MEM-5: a log without a state is not the data.
+        // MEM-5: a replica that has the log but no usable state is not caught up.
         let has_state = !self.tamperlock.is_quarantined(id);
         seen.has_only_log = !has_state && (seen.is_close || Some(id) == self.cluster.my_id());
         seen.is_close &= has_state;
@@ -134,7 +135,7 @@ impl Host {
         let is_online = self.peers.is_online(&addr, now);
         let peer = self.peers.get(&addr);
         let hello = peer.and_then(|peer| peer.hello.as_ref());
-        // Others would not find it where this node cannot.
+        // If this node cannot reach the advertised address, the others could not either.
         let is_reachable = |hello: &&PeerHello| is_online && self.peers.is_run(&hello.identity.addr, hello.start);
         Seen {
             silence_ms: self.peers.silence(&addr, now).filter(|_| is_online),
@@ -146,7 +147,7 @@ impl Host {
         }
     }
 
-    /// Looks at all nodes.
+    /// Returns the currently observed state of all nodes.
     pub(super) fn see_all(&mut self, rows: &Rows, now: u64) -> AllSeen {
         let ids: Vec<NodeId> = rows.there().map(|(id, _)| *id).collect();
         let mut all = AllSeen::new();
@@ -179,7 +180,7 @@ impl Host {
         all
     }
 
-    /// The nodes that vote in all groups without a row.
+    /// Returns the nodes that vote in all groups without a partition record.
     pub(super) fn voters(&self) -> BTreeSet<NodeId> {
         let voters = |replica: &Replica| -> BTreeSet<NodeId> {
             let members = replica.raft().members();
@@ -191,7 +192,7 @@ impl Host {
         all.reduce(|all, more| &all & &more).unwrap_or_default()
     }
 
-    /// Does what is next, if this node is the one to do it.
+    /// Performs the next reconciliation step if this node is the coordinator.
     pub(super) fn coordinate(&mut self, now: u64) {
         if !self.coordinator.look.fires(now, LOOK_MS) {
             return;
@@ -217,11 +218,11 @@ impl Host {
         if self.coordinator.is_changing() || self.end_changes(&rows, &seen, me) {
             return;
         }
-        // Rows and memberships change in turn, so that each change follows from the last one.
+        // Metadata and memberships never change concurrently, so each change is based on the previous one.
         if self.rows.is_writing() {
             return;
         }
-        // REC-1: each member has to recognize the lost members, also when the survivor is gone.
+        // REC-1: every member must recognise the lost members, even after the survivor is gone.
         let recovered_from = self.cluster.bootstrap().and_then(Bootstrap::recovered_from);
         if let Some(before) = recovered_from.filter(|before| !rows.predecessors.contains(before)) {
             let mut next = rows.clone();
@@ -251,7 +252,7 @@ impl Host {
         }
     }
 
-    /// Logs the level of the rows in each group, once in each term: later entries may need it.
+    /// Appends the metadata's format level to each group's log once per term, because later entries may depend on it.
     fn raise_levels(&mut self, rows: &Rows) {
         let level = rows.cluster.level;
         for replica in self.groups.common().filter(|it| it.raft().is_leader()) {
@@ -265,7 +266,7 @@ impl Host {
             self.events.spawn(async move {
                 let is_raised = proposals.raise(level).await;
                 if let Err(why) = &is_raised {
-                    tracing::debug!(%group, %why, "the level is not raised");
+                    tracing::debug!(%group, %why, "failed to raise the format level");
                 }
                 Event::LevelRaised { group, is_raised: is_raised.is_ok() }
             });
@@ -278,7 +279,7 @@ impl Host {
         }
     }
 
-    /// The nodes that are to vote. Before release 0.2 has all nodes, only those that are gone for good lose their votes.
+    /// Returns the desired voters. Until all nodes run release 0.2, only permanently lost nodes lose their votes.
     pub(super) fn wanted_voters(&self, rows: &Rows, seen: &AllSeen, me: NodeId) -> BTreeSet<NodeId> {
         let meta = self.groups.get(META_GROUP).map(|meta| meta.raft().members());
         let meta = meta.map(|members| members.to_membership()).unwrap_or_default();
@@ -292,8 +293,8 @@ impl Host {
         present.into_iter().filter(|id| !is_lost(id)).collect()
     }
 
-    /// Ends the changes of voters that were begun. Rows that are being written may wait for that: most of the old voters may be lost. `false`: there is
-    /// none that can be ended.
+    /// Completes pending joint membership changes, and returns `false` if none can be completed. A metadata write may
+    /// be blocked until then, because a majority of the old voters may be lost.
     fn end_changes(&mut self, rows: &Rows, seen: &AllSeen, me: NodeId) -> bool {
         let mut steps = Vec::new();
         for replica in self.groups.common().filter(|it| it.raft().is_leader()) {
@@ -325,7 +326,7 @@ impl Host {
         let mut waits_for = String::new();
         let mut steps = Vec::new();
         let mut hands_over = false;
-        // The meta group comes last: who leads it sees to the others.
+        // The meta group comes last, because its leader drives the changes of the other groups.
         let (meta, data): (Vec<&Replica>, Vec<&Replica>) =
             self.groups.common().filter(|it| it.raft().is_leader()).partition(|replica| replica.group() == META_GROUP);
         let mut needed_elsewhere: BTreeSet<NodeId> =
@@ -353,9 +354,9 @@ impl Host {
             needed_elsewhere.extend(members.places.values().map(|place| place.node));
         }
         self.coordinator.waits_for = waits_for;
-        // Whoever leads next has to be a voter of all groups by then.
+        // The next leader must first be a voter in all groups.
         if hands_over && steps.is_empty() {
-            self.hand_over_if_leading("another node is to lead", TransferReason::Requested, now);
+            self.hand_over_if_leading("a membership change requires another leader", TransferReason::Requested, now);
         }
         for (group, before, after) in steps {
             self.change_members(group, before, after);
@@ -367,42 +368,43 @@ impl Host {
         let (Some(meta), Some(replica)) = (meta, self.groups.get(group).cloned()) else {
             return;
         };
-        tracing::info!(%group, voters = ?after.voters, all = after.places.len(), "the members change");
+        tracing::info!(%group, voters = ?after.voters, all = after.places.len(), "changing the membership");
         self.coordinator.changing.insert(group);
         let read_at = self.rows.read_at();
         let ends = before.to_membership().voters.len() > 1;
         self.events.spawn(async move {
             let change = async {
-                // MEM-8: another node may lead the meta group, and have written other rows. A change that was begun is ended whatever they say, and the
-                // old voters may be lost: then no majority of them answers.
+                // MEM-8: another node may now lead the meta group and have written newer metadata. A joint change is
+                // completed regardless of the metadata, and without this check, because a majority of the old voters
+                // may be lost.
                 if !ends && !failpoint(Failpoint::RowsOutdated) {
                     let newest = meta.confirmed_index().await;
                     if Some(newest.map_err(|error| error.to_string())?) > read_at {
-                        return Err("there are newer rows".into());
+                        return Err("the metadata is out of date".into());
                     }
                 }
                 replica.raft().change_members(&before, after).await
             };
             let changed = rt::timeout(STEP_LIMIT, change).await;
-            let changed = changed.unwrap_or_else(|_| Err("it takes too long".into()));
+            let changed = changed.unwrap_or_else(|_| Err("timed out".into()));
             if let Err(why) = &changed {
-                tracing::info!(%group, why, "the members have not changed");
+                tracing::info!(%group, why, "the membership change failed");
             }
             Event::MembersChanged { group, has_changed: changed.is_ok() }
         });
     }
 
-    /// Makes the next look due.
+    /// Schedules a reconciliation immediately.
     pub(super) fn coordinator_looks_at_once(&mut self) {
         self.coordinator.look.expire();
     }
 
-    /// Makes it due after so many milliseconds at the latest.
+    /// Schedules a reconciliation within `after_ms`.
     pub(super) fn coordinator_looks_within(&mut self, now: u64, after_ms: u64) {
         self.coordinator.look.within(now, after_ms);
     }
 
-    /// Bytes of snapshots that a node has got.
+    /// Returns the number of snapshot bytes sent to a node.
     pub(super) fn sent_bytes(&self, node: NodeId) -> u64 {
         let data =
             self.groups.common().filter(|it| it.raft().is_leader()).filter(|replica| replica.group() != META_GROUP);
@@ -420,7 +422,7 @@ impl Host {
         }
     }
 
-    /// Whether this node is to leave, and had better not lead: others could.
+    /// Whether this node is being removed and should leave leadership to the other voters.
     pub(super) fn is_to_leave(&self) -> bool {
         let me = self.cluster.my_id();
         let row = me.and_then(|me| self.cluster.rows()?.nodes.get(&me));

@@ -1,15 +1,15 @@
-//! The watch on this node's disk, by the status board of storaged (LIVE-3).
+//! Monitors this node's disk through storaged's status page (LIVE-3).
 
 use super::Host;
 use super::timer::Timer;
 use mareedb_ipc::{BoardReader, Gauge};
 
 const LOOK_MS: u64 = 20;
-/// A stall is over when the disk has not stalled for so long.
+/// How long the disk must work without stalling before a stall is considered over.
 const CALM_MS: u64 = 1_000;
-/// The disk counts as stalled when storaged has not served for longer than a restart takes.
+/// How long storaged may be unavailable before the disk counts as stalled. This is longer than a restart takes.
 const STORAGE_AWAY_MS: u64 = 1_500;
-/// After a longer gap between two looks this process stood still itself, and knows nothing of storaged meanwhile.
+/// A longer gap between two checks means that this process was paused and could not observe storaged.
 const LOOK_GAP_MAX_MS: u64 = 500;
 
 pub(super) struct DiskWatch {
@@ -17,7 +17,7 @@ pub(super) struct DiskWatch {
     stalled_at: Option<u64>,
     storage_serves: bool,
     served_at: Option<u64>,
-    /// Signs of life of storaged up to the last look.
+    /// storaged's heartbeat count at the last check.
     beats: u64,
     looked_at: u64,
     look: Timer,
@@ -42,31 +42,32 @@ impl DiskWatch {
         self.is_stalled
     }
 
-    /// Whether a vote could be saved at once.
+    /// Whether a vote could be saved immediately.
     pub(super) fn storage_serves(&self) -> bool {
         self.storage_serves
     }
 
-    /// Returns whether `is_stalled` and `storage_serves` have changed.
+    /// Reads the status page. Returns whether `is_stalled` and `is_storage_available` changed.
     fn look(&mut self, board: &BoardReader, now: u64) -> (bool, bool) {
         let is_ready = board.get(Gauge::Ready) == 1;
         let beats = board.beats();
-        // A storaged that was killed leaves `Ready` on its board, so that signs of life count, too.
+        // A killed storaged leaves `Ready` set on its status page, so its heartbeat is checked too.
         let is_alive = std::mem::replace(&mut self.beats, beats) != beats;
         let looked_at = std::mem::replace(&mut self.looked_at, now);
         if is_ready && (is_alive || now.saturating_sub(looked_at) > LOOK_GAP_MAX_MS) {
             self.served_at = Some(now);
         }
-        // A storaged that starts over a stalled disk cannot report the stall; and no leader can do without storaged for long.
+        // A storaged that starts on a stalled disk cannot report the stall, and a leader cannot work for long without
+        // storaged.
         let is_away = self.served_at.is_some_and(|at| now.saturating_sub(at) > STORAGE_AWAY_MS);
-        // Before storaged has served this node leads nothing.
+        // This node leads nothing until storaged has been available once.
         let serves = (is_ready && !is_away) || self.served_at.is_none();
-        // Over a full disk storaged waits for space before it serves.
+        // On a full disk, storaged waits for free space before it serves.
         let waits_for_space = !is_ready && board.get(Gauge::LogFull) == 1;
         if is_away || waits_for_space || board.get(Gauge::DiskStalled) == 1 {
             self.stalled_at = Some(now);
         }
-        // One completed write does not end a stall: leadership would go back and forth.
+        // A single completed write does not end a stall, because leadership would flap.
         let is_stalled = self.stalled_at.is_some_and(|at| now.saturating_sub(at) < CALM_MS);
         (
             std::mem::replace(&mut self.is_stalled, is_stalled) != is_stalled,
@@ -76,22 +77,23 @@ impl DiskWatch {
 }
 
 impl Host {
-    /// A leader whose disk stalls hands over, and does not campaign before the stall is over.
+    /// Checks the disk. A leader whose disk is stalled transfers leadership and does not campaign until the stall is
+    /// over.
     pub(super) fn watch_disk(&mut self, now: u64) {
         if !self.disk.look.fires(now, LOOK_MS) {
             return;
         }
         let (stall_changed, serving_changed) = self.disk.look(&self.storage_board, now);
         if stall_changed || serving_changed {
-            // So that no leader hands over to a node that cannot write its vote.
+            // Prevent leaders from transferring leadership to a node that cannot persist its vote.
             self.announcer.ping_at_once();
         }
         if stall_changed {
             self.update_candidacy();
             if self.disk.is_stalled {
-                tracing::warn!("the disk stalls: leadership is handed over until a write completes");
+                tracing::warn!("the disk is stalled; giving up leadership until a write completes");
             } else {
-                tracing::info!("the disk writes again");
+                tracing::info!("the disk is no longer stalled");
             }
         }
         self.retry_hand_over(now);
@@ -105,7 +107,7 @@ mod tests {
     use mareedb_ipc::Role;
     use mareedb_ipc::testing::NodeInProcess;
 
-    /// A process that is killed leaves `Ready` on its status board.
+    /// A killed process leaves `Ready` set on its status page.
     #[tokio::test]
     async fn a_storaged_without_signs_of_life_does_not_serve() {
         let node = NodeInProcess::small("{}");
@@ -120,7 +122,7 @@ mod tests {
             let is_away = now > 1_950 + STORAGE_AWAY_MS;
             assert_eq!(host.takes_leadership(), !is_away, "{now}");
         }
-        // This process stood still, and storaged perhaps with it.
+        // This process was paused, and storaged may have been paused with it.
         host.watch_disk(9_000);
         assert!(host.takes_leadership());
     }

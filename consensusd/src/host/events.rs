@@ -1,4 +1,4 @@
-//! The events by which tasks of the main loop report back.
+//! Events through which background tasks report their results to the main loop.
 
 use super::tamperlock::ChainEvent;
 use crate::bft::storage::recovery::Restored;
@@ -13,32 +13,32 @@ pub(super) enum Event {
     ReplicaStarted(Replica),
     /// A group that failed has shut down.
     ReplicaEnded(GroupId),
-    /// A replica is gone from storaged.
+    /// storaged has deleted a replica.
     ReplicaDropped(GroupId),
-    /// A new replica has not got its first state.
+    /// A new replica could not clone its initial state from its parent.
     CutFailed(GroupId),
     Partition(super::partitions::PartitionEvent),
-    /// The rows of the meta group, when it had applied so much.
+    /// The metadata was read at the given applied index.
     RowsRead {
         rows: Result<Option<Rows>, String>,
         applied: u64,
     },
-    /// Rows are written, or could not be: then without the call of who has asked for it.
+    /// A metadata write has finished. The requesting call, if any, is included only on success.
     RowsWritten(Option<Call>),
-    /// The members of a group have changed, or could not be.
+    /// A membership change has succeeded or failed.
     MembersChanged {
         group: GroupId,
         has_changed: bool,
     },
-    /// A group's level was logged, or not.
+    /// An attempt to raise a group's format level has succeeded or failed.
     LevelRaised {
         group: GroupId,
         is_raised: bool,
     },
-    /// Something of a group's chain.
+    /// A task for a group's chain has finished.
     Chain(GroupId, ChainEvent),
-    /// The disk of a validator is read.
+    /// A validator's state has been read from disk.
     Restored(Box<Restored>),
-    /// The process has to end, so that the next run recovers.
+    /// A replica failed to start. The process must exit so that the next run can recover.
     StartFailed(String),
 }

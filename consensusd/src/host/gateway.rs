@@ -1,4 +1,4 @@
-//! Calls of gatewayd: proposals, read indexes, leadership transfers.
+//! Handles calls from gatewayd: proposals, read index requests and leadership transfers.
 
 use super::{BATCH, Host};
 use crate::group::Proposal;
@@ -14,10 +14,10 @@ impl Host {
         self.replies.send(&FromConsensus::Hello { attachment: self.rings.attachment() });
     }
 
-    /// `true`: there are no more messages.
+    /// Handles a batch of messages from gatewayd. Returns `true` if the ring is drained.
     pub(super) fn take_from_gateway(&mut self) -> Result<bool, RingError> {
         let mut proposals: BTreeMap<GroupId, Vec<Proposal>> = BTreeMap::new();
-        // When the first of them came: they are taken together.
+        // All proposals of a batch share the arrival time of the first one.
         let mut arrived = None;
         let mut drained = false;
         let serves = self.recovered_without.is_none();
@@ -79,7 +79,8 @@ impl Host {
         Ok(drained)
     }
 
-    /// Not while the group's replica is in quarantine, where it has no outcomes: it hands leadership over.
+    /// Whether a group accepts proposals. A quarantined replica does not: it produces no outcomes, and transfers
+    /// leadership.
     fn takes_proposals(&self, group: GroupId) -> bool {
         self.group(group).is_some() && self.tamperlock.quarantine(group).is_none() && !self.awaits_first_leaf()
     }
@@ -87,11 +88,12 @@ impl Host {
     fn gateway_started(&mut self) {
         self.replies.gateway_started();
         self.rpc.gateway_restarted();
-        // It may have attached before this process did, with calls open that the previous run took.
+        // gatewayd may have attached before this process did, and may be waiting for calls that the previous run
+        // consumed.
         self.hello_to_gateway();
         self.announcer.forget_sent();
         self.send_chains_again();
-        // gatewayd dials no peer, and accepts none, before it knows this node's identity.
+        // gatewayd neither dials nor accepts peers until it knows this node's identity.
         self.send_targets(self.now());
     }
 }

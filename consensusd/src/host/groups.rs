@@ -1,4 +1,4 @@
-//! The replicas of this node: started, watched, restarted alone when they fail, their logs bounded.
+//! Tracks and monitors this node's replicas, restarts failed ones individually, and limits the size of their logs.
 
 use super::Host;
 use super::bft::Bft;
@@ -15,34 +15,34 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-/// Times `storage.log_retain_bytes`, see [`waiting_size_max`].
+/// Multiple of `storage.log_retain_bytes` that is retained for lagging members. See [`catch_up_size_max`].
 const RETAIN_FOR_MEMBERS: u64 = 32;
-/// Entries up to which a log waits for members.
+/// Maximum number of entries that a log retains for lagging members.
 const ENTRIES_FOR_MEMBERS_MAX: u64 = 2_000_000;
-/// The process ends when a group fails more often within [`FAILURES_MS`].
+/// Maximum number of failures of one group within [`FAILURES_MS`]. One more makes the process exit.
 const FAILURES_MAX: usize = 5;
-/// Failures that are further apart have nothing to do with each other.
+/// Window for counting failures. Failures that are further apart are considered unrelated.
 const FAILURES_MS: u64 = 600_000;
-/// The logs of sleeping groups are bounded so often: they do not grow.
+/// Interval at which the logs of sleeping groups are trimmed. It is long because they do not grow.
 const BOUND_SLEEPING_MS: u64 = 10_000;
 
 #[derive(Default)]
 pub(super) struct Groups {
     replicas: BTreeMap<GroupId, Replica>,
-    /// Those that were awake at the last [`Groups::sort_out_sleeping`]: most turns of the main loop look at these alone.
+    /// Replicas that were awake at the last [`Groups::refresh_awake`]. Most loop iterations visit only these.
     awake: Vec<Replica>,
     has_any_woken: Arc<AtomicBool>,
-    /// Those that run, start or are being dropped.
+    /// Replicas that are running, starting or being dropped.
     begun: BTreeMap<GroupId, ReplicaId>,
-    /// Those that storaged has created, and whose cut has failed.
+    /// Replicas that storaged has created but failed to clone from their parent.
     uncut: BTreeMap<GroupId, ReplicaId>,
-    /// Those that storaged held at the start.
+    /// Groups that storaged held at startup.
     needed: BTreeSet<GroupId>,
-    /// Since when a new replica waits for its parent.
+    /// When each new replica started waiting for its parent.
     waiting: BTreeMap<GroupId, u64>,
     have_rows: bool,
     bound_sleeping: Timer,
-    /// Groups that met a storage error: their leadership is not restored in this run.
+    /// Groups that hit a storage error. Their leadership is not restored in this run.
     doubtful: BTreeSet<GroupId>,
     failures: BTreeMap<GroupId, Failures>,
     ages: EntryAges,
@@ -67,7 +67,7 @@ impl Groups {
         &self.replicas
     }
 
-    /// Whether the partitions have rows. Until then there is one, whose members are those of the meta group.
+    /// Whether partition records exist. Until they do, there is a single partition with the meta group's membership.
     pub(super) fn have_rows(&self) -> bool {
         self.have_rows
     }
@@ -76,7 +76,7 @@ impl Groups {
         self.have_rows = have_rows;
     }
 
-    /// The first group that has a row.
+    /// Returns the first group that has a partition record.
     fn first_with_row(&self) -> GroupId {
         GroupId(FIRST_DATA_GROUP.0 + u32::from(!self.have_rows))
     }
@@ -86,12 +86,13 @@ impl Groups {
         group >= self.first_with_row()
     }
 
-    /// The groups of which each member has a replica, and which one node leads: the meta group, and a partition without a row.
+    /// Returns the replicas of the groups that every member hosts and that share one leader: the meta group, and the
+    /// first partition while it has no record.
     pub(super) fn common(&self) -> impl Iterator<Item = &Replica> {
         self.replicas.range(..self.first_with_row()).map(|(_, replica)| replica)
     }
 
-    /// All others.
+    /// Returns the replicas of the groups that have a partition record.
     pub(super) fn partitions(&self) -> impl Iterator<Item = &Replica> {
         self.replicas.range(self.first_with_row()..).map(|(_, replica)| replica)
     }
@@ -100,25 +101,25 @@ impl Groups {
         self.awake.iter()
     }
 
-    /// Those of [`Groups::partitions`] that are awake.
+    /// Returns the replicas in [`Groups::partitions`] that are awake.
     pub(super) fn awake_partitions(&self) -> impl Iterator<Item = &Replica> {
         self.awake().filter(|replica| self.has_row(replica.group()))
     }
 
-    /// Notes which replicas are awake.
+    /// Rebuilds the list of awake replicas.
     pub(super) fn sort_out_sleeping(&mut self) {
         let awake = self.all().filter(|replica| !replica.raft().is_asleep());
         self.awake = awake.cloned().collect();
     }
 
-    /// The same, if any has woken.
+    /// Rebuilds the list of awake replicas if any replica has woken up.
     pub(super) fn note_woken(&mut self) {
         if self.has_any_woken.swap(false, Ordering::Relaxed) {
             self.sort_out_sleeping();
         }
     }
 
-    /// Whether all replicas run that the node needs to be ready.
+    /// Whether all replicas that the node needs for readiness are running.
     pub(super) fn are_complete(&self) -> bool {
         let runs = |group: &GroupId| self.replicas.contains_key(group);
         let has_data = self.have_rows || runs(&FIRST_DATA_GROUP);
@@ -129,7 +130,7 @@ impl Groups {
         self.begun.len() > self.replicas.len()
     }
 
-    /// The replica of a group that runs, starts or is being dropped.
+    /// Returns the id of a group's replica if it is running, starting or being dropped.
     pub(super) fn begun(&self, group: GroupId) -> Option<ReplicaId> {
         self.begun.get(&group).copied()
     }
@@ -140,19 +141,19 @@ impl Groups {
         self.uncut.remove(&group);
     }
 
-    /// The node is not ready without this replica.
+    /// Marks a group's replica as required for readiness.
     pub(super) fn need(&mut self, group: GroupId) {
         self.needed.insert(group);
     }
 
-    /// No other replica of the group is begun until [`Groups::forget`].
+    /// Marks a replica as being dropped. No other replica of the group is registered until [`Groups::forget`].
     pub(super) fn begin_to_drop(&mut self, group: GroupId, replica: ReplicaId) {
         self.begin(group, replica);
         self.needed.remove(&group);
         self.ages.forget(group);
     }
 
-    /// It may be begun again, and has to be dropped if it is not.
+    /// Records a failed clone. The replica must be either registered again or dropped.
     pub(super) fn note_uncut(&mut self, group: GroupId) {
         self.uncut.extend(self.begun.remove_entry(&group));
     }
@@ -165,7 +166,7 @@ impl Groups {
         self.begun.remove(&group);
     }
 
-    /// Milliseconds since the first call for a group that is not begun.
+    /// Returns the milliseconds since this was first called for an unregistered group.
     pub(super) fn waited_ms(&mut self, group: GroupId, now: u64) -> u64 {
         now - *self.waiting.entry(group).or_insert(now)
     }
@@ -178,7 +179,7 @@ impl Groups {
         &self.ages
     }
 
-    /// Ends all replicas, for ever.
+    /// Shuts down all replicas permanently.
     pub(super) fn end_all(&mut self) {
         for replica in std::mem::take(&mut self.replicas).into_values() {
             rt::spawn(async move { replica.shut_down().await });
@@ -192,7 +193,7 @@ impl Groups {
         self.sort_out_sleeping();
     }
 
-    /// Takes a replica out. The caller ends it, and has it started again.
+    /// Removes a replica. The caller is responsible for shutting it down and restarting it.
     pub(super) fn remove(&mut self, group: GroupId) -> Option<Replica> {
         self.awake.retain(|replica| replica.group() != group);
         self.replicas.remove(&group)
@@ -203,7 +204,7 @@ impl Groups {
 struct Failures(VecDeque<u64>);
 
 impl Failures {
-    /// Returns how many there were within [`FAILURES_MS`], this one included.
+    /// Records a failure and returns the number of failures within [`FAILURES_MS`], including this one.
     fn add(&mut self, now: u64) -> usize {
         self.0.push_back(now);
         while self.0.front().is_some_and(|at| now - at > FAILURES_MS) {
@@ -213,22 +214,26 @@ impl Failures {
     }
 }
 
-/// Up to which index to purge now, if the log may be purged up to `upto`: a snapshot has to cover the entries, and raft to know their outcomes.
+/// Returns the highest index, at most `upto`, that can be purged now. Purged entries must be covered by a snapshot, and
+/// Raft must have received their outcomes.
 ///
-/// storaged may have applied and covered entries whose outcomes raft has not got yet: raft asks for outcomes by entries that are in the log.
+/// storaged may have applied and snapshotted entries whose outcomes Raft has not received yet, and Raft can request
+/// outcomes only for entries that are still in the log.
 fn purgeable(upto: u64, snapshot: Option<u64>, applied: Option<u64>) -> Option<u64> {
     Some(upto.min(snapshot?).min(applied?))
 }
 
-/// Whether a new snapshot would let more be purged: it covers what is applied, and no more.
+/// Whether a new snapshot, which covers only applied entries, would allow more entries to be purged.
 fn needs_snapshot(upto: Option<u64>, snapshot: Option<u64>, applied: Option<u64>) -> bool {
     snapshot < upto.min(applied)
 }
 
-/// The size up to which a log waits for members. It leaves as much of the disk free as the log's files take: on a full one not even the snapshot
-/// could be written that lets the log be purged. `free` 0: unknown yet.
+/// Returns the maximum log size to retain for lagging members. `free` is 0 if it is not known yet.
+///
+/// The limit leaves as much free space as the log files occupy. On a full disk, even the snapshot that allows the log
+/// to be purged could not be written.
 fn waiting_size_max(retain: u64, data: u64, files: u64, free: u64) -> u64 {
-    // A log that is larger than the data is no faster way to catch up than a snapshot.
+    // Once the log is larger than the data, catching up from a snapshot is at least as fast.
     let most = retain.saturating_mul(RETAIN_FOR_MEMBERS).max(data);
     if free == 0 {
         return most;
@@ -236,15 +241,15 @@ fn waiting_size_max(retain: u64, data: u64, files: u64, free: u64) -> u64 {
     most.min(files.saturating_add(free) / 2).max(retain)
 }
 
-/// Whether a log is too large to wait for members. `files`: the size of its files, 0 if unknown yet; after a restart `size`, the sum of its
-/// entries, is a guess that may be far too large.
+/// Whether a log is too large to retain entries for lagging members. `files` is the size of its files, or 0 if unknown.
+/// It is preferred to `size`, the sum of the entry sizes, which may be a large overestimate after a restart.
 fn is_full(files: u64, size: u64, entries: u64, max: u64) -> bool {
     let bytes = if files > 0 { files } else { size };
     bytes > max || entries > ENTRIES_FOR_MEMBERS_MAX
 }
 
 impl Host {
-    /// This node's part in a group, in either mode.
+    /// Returns this node's Raft replica or BFT validator for a group.
     pub(super) fn group(&self, id: GroupId) -> Option<&dyn Group> {
         match self.validator() {
             Some(validator) if id == bft::GROUP => Some(validator),
@@ -252,7 +257,7 @@ impl Host {
         }
     }
 
-    /// The same, for calls.
+    /// Returns this node's Raft replica or BFT validator for a group, mutably.
     pub(super) fn group_mut(&mut self, id: GroupId) -> Option<&mut dyn Group> {
         match self.bft.as_mut().and_then(Bft::validator_mut) {
             Some(validator) if id == bft::GROUP => Some(validator),
@@ -268,15 +273,16 @@ impl Host {
         }
     }
 
-    /// Has a restarted storaged apply what its previous run had applied: readers wait for that, and not only until the next write.
+    /// Makes a restarted storaged reapply the entries that its previous run had applied. Otherwise readers would have
+    /// to wait for the next write.
     pub(super) fn apply_again(&self) {
         for group in self.group_ids().into_iter().filter_map(|id| self.group(id)) {
             group.apply_again();
         }
     }
 
-    /// Samples the logs, and restarts groups whose raft has failed, alone, by the same steps as after a restart of the
-    /// process.
+    /// Samples the logs and restarts each group whose Raft instance has failed, using the same steps as at process
+    /// startup. Other groups are unaffected.
     pub(super) fn watch_groups(&mut self, now: u64) {
         if !self.groups.sample.fires(now, SAMPLE_MS) {
             return;
@@ -285,7 +291,7 @@ impl Host {
         for replica in &self.groups.awake {
             let (group, status) = (&replica.group(), replica.status());
             if let Some(ended) = &status.ended {
-                tracing::error!(%group, why = ended.why, "the group has failed; it restarts");
+                tracing::error!(%group, why = ended.why, "the group failed; restarting it");
                 failed.push((*group, ended.by_storage));
             }
             match status.last.filter(|_| status.leads()) {
@@ -302,10 +308,10 @@ impl Host {
             }
         }
         for (group, by_storage) in failed {
-            // Repeated failures are no accident: the process ends with evidence, and its next run starts over.
+            // Repeated failures are not transient. Exit with a diagnostic so that the next run starts afresh.
             assert!(
                 self.groups.failures.entry(group).or_default().add(now) <= FAILURES_MAX,
-                "{group} has ended, and did so {FAILURES_MAX} times within {FAILURES_MS} ms"
+                "{group} failed more than {FAILURES_MAX} times within {FAILURES_MS} ms"
             );
             if by_storage {
                 self.groups.doubtful.insert(group);
@@ -323,12 +329,12 @@ impl Host {
         }
     }
 
-    /// Whether a log is too large to wait any longer for who needs its entries.
+    /// Whether a replica's log is too large to keep retaining entries that are still needed.
     pub(super) fn is_log_full(&self, replica: &Replica) -> bool {
         self.is_too_large(replica.log().size(), replica.log().entry_count())
     }
 
-    /// The same for a log with so many bytes and entries.
+    /// Whether a log of `size` bytes and `entries` entries is too large to keep retaining needed entries.
     pub(super) fn is_too_large(&self, size: u64, entries: u64) -> bool {
         let retain = self.config.storage.log_retain_bytes;
         let files = self.storage_board.get(Gauge::LogFileBytes);
@@ -337,8 +343,8 @@ impl Host {
         is_full(files, size, entries, waiting_size_max(retain, data, files, free))
     }
 
-    /// Purges logs that are larger than their share of `storage.log_retain_bytes`, or have too many entries, once a snapshot covers those. The
-    /// entries that members need to catch up stay, within bounds (ADR 21).
+    /// Purges logs that exceed their share of `storage.log_retain_bytes` or have too many entries, once a snapshot
+    /// covers the entries. Entries that members need to catch up are retained, within limits (ADR 21).
     pub(super) fn bound_logs(&mut self, now: u64) {
         let (all, awake) = (self.groups.replicas.len(), self.groups.awake().count());
         let also_sleeping = self.groups.bound_sleeping.fires(now, BOUND_SLEEPING_MS);
@@ -349,15 +355,15 @@ impl Host {
             false => self.groups.awake().collect(),
         };
         for replica in replicas {
-            // TL-6: it applies nothing, and its next state needs the log.
+            // TL-6: a quarantined replica applies nothing, and its rebuilt state will need the log.
             if self.tamperlock.quarantine(replica.group()).is_some() {
                 continue;
             }
             let log = replica.log();
             let mut share = retain / if replica.raft().is_asleep() { all } else { awake } as u64;
             if files > retain {
-                // Small writes take whole blocks, and files are deleted as a whole: the share shrinks
-                // by as much as the files are too large. What a follower needs after a short absence stays in any case.
+                // Small writes occupy whole blocks and only whole files are deleted, so shrink the share by the factor
+                // by which the files exceed the limit. Always retain enough for a follower that was briefly offline.
                 let fitting = u128::from(log.size()) * u128::from(retain);
                 let fitting = u64::try_from(fitting / u128::from(files)).unwrap_or(u64::MAX);
                 share = share.min(fitting.max(retain / 16));
@@ -390,13 +396,13 @@ impl Host {
                     result = raft.snapshot().await;
                 }
                 if let Err(error) = result {
-                    tracing::debug!(%error, "retention");
+                    tracing::debug!(%error, "failed to purge or snapshot the log");
                 }
             });
         }
     }
 
-    /// The settings that this node logs when it leads.
+    /// Returns the settings that this node writes to the log when it leads.
     pub(super) fn rules(&self) -> Rules {
         let (limits, storage) = (&self.config.limits, &self.config.storage);
         Rules {
@@ -420,7 +426,7 @@ mod tests {
             (30, Some(30), Some(30), Some(30)),
             (30, Some(29), Some(50), Some(29)),
             (30, None, Some(50), None),
-            // storaged is ahead: it has covered entries whose outcomes raft has not got yet.
+            // storaged is ahead: its snapshot covers entries whose outcomes Raft has not received yet.
             (30, Some(40), Some(20), Some(20)),
             (30, Some(10), Some(20), Some(10)),
             (30, Some(40), None, None),
@@ -464,7 +470,7 @@ mod tests {
         }
     }
 
-    /// LIVE-4: a restored leader assumes large entries, and would purge some that a member lacks.
+    /// LIVE-4: a restored leader overestimates entry sizes, and would otherwise purge entries that a member is missing.
     #[test]
     fn the_size_of_its_files_decides_whether_a_log_is_full() {
         let many = ENTRIES_FOR_MEMBERS_MAX + 1;

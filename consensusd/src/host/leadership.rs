@@ -1,4 +1,4 @@
-//! Leadership transfers: on request, to follow the meta group's leader, and away from a node that had better not lead.
+//! Transfers leadership on request, to co-locate it with the meta group's leader, and away from an unfit node.
 
 use super::Host;
 use super::timer::Timer;
@@ -10,26 +10,28 @@ use mareedb_ipc::wire::lasting::forwarded::ConsensusError;
 use mareedb_ipc::wire::{GroupId, META_GROUP, NodeId, ReplicaId};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// A transfer candidate may lack more entries than this only if they are new.
+/// Maximum number of entries that a transfer candidate may be missing, unless they are recent.
 const CANDIDATE_LAG_ENTRIES_MAX: u64 = 1_024;
-/// Age up to which they count as new.
+/// Age up to which missing entries count as recent.
 const CANDIDATE_LAG_MS_MAX: u64 = 300;
-/// A candidate that lacks an older entry has a slow link or disk, however few it lacks.
+/// Lag at which a candidate is considered to have a slow link or disk, however few entries it is missing.
 const CANDIDATE_SLOW_MS: u64 = 1_000;
-/// A data group's leader follows the meta group's once no leader has changed for so many of the longest election timeouts.
+/// Number of maximum election timeouts without a leader change after which the data group's leadership moves to the
+/// meta group's leader.
 const FOLLOW_AFTER: u64 = 2;
-/// After so many the meta group's leader, which could not take the data over, follows it instead.
+/// Number of maximum election timeouts after which a meta leader that could not take over the data group transfers the
+/// meta group to the data group's leader instead.
 const MOVE_META_AFTER: u64 = 5 * FOLLOW_AFTER;
-/// After so many without a leader a node in quarantine campaigns.
+/// Number of maximum election timeouts without a leader after which a quarantined node campaigns.
 const QUARANTINED_AFTER: u64 = 3;
 const HAND_OVER_MS: u64 = 500;
 
-/// Why this node hands leadership over.
+/// The reason for a leadership transfer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum TransferReason {
-    /// An operator asks for it: one node takes all groups over, or none does.
+    /// An operator requested the transfer. Either one node takes over all groups, or nothing is transferred.
     Requested,
-    /// This node had better not lead: each group is handed over that can be.
+    /// This node should not lead. Every group that has a candidate is transferred.
     Unfit,
     /// This node is about to stop.
     Leaving,
@@ -40,18 +42,18 @@ pub(super) struct Leadership {
     is_leaving: bool,
     /// The last warning that there is no candidate.
     warning: String,
-    /// Leader and term of each group at the last look.
+    /// The leader and term of each group at the last check.
     leaders: Vec<(GroupId, Option<NodeId>, u64)>,
-    /// Since when `leaders` are the same.
+    /// When `leaders` last changed.
     unchanged_since: u64,
     hand_over: Timer,
 }
 
-/// A replica that could take a group over, with what it is ranked by: a clock that is right matters more than some entries, and with the longest
-/// log the least time is lost.
+/// A replica that could take over a group, with its ranking criteria. A correct clock matters more than a few entries,
+/// and the longest log gives the fastest transfer.
 #[derive(Clone, Debug)]
 struct Candidate {
-    /// Whether it lacks next to nothing of the log.
+    /// Whether the replica has nearly all of the log.
     is_close: bool,
     has_right_clock: bool,
     matched: Option<u64>,
@@ -62,7 +64,7 @@ struct Candidate {
 /// The candidates of one group, by node.
 type Candidates = BTreeMap<NodeId, Candidate>;
 
-/// The best node among those that could take over each of these groups.
+/// Returns the best node that is a candidate in all of the given groups.
 fn one_for_all<'a>(groups: impl Iterator<Item = &'a Candidates> + Clone) -> Option<NodeId> {
     let first = groups.clone().next()?;
     let of =
@@ -83,17 +85,18 @@ fn begin_transfer(replica: &Replica, to: ReplicaId) {
         replica.proposals().write_tick().await;
         let term = replica.status().term;
         if let Err(error) = replica.raft().transfer_to(to).await {
-            tracing::warn!(%error, "leadership transfer");
+            tracing::warn!(%error, "leadership transfer failed");
         }
-        // One task does for all transfers of a term.
+        // One task watches all transfers of a term.
         if replica.watch_transfer(term) {
             withdraw(&replica, to, term).await;
         }
     });
 }
 
-/// LIVE-7: withdraws a transfer that has failed. raft's leader does nothing more once it has begun one. If it still leads two election timeouts
-/// later, it grants the candidate its vote for the next term, as if that had asked for it: then it is a follower, and may campaign like the others.
+/// LIVE-7: aborts a failed transfer. A Raft leader makes no progress once it has started a transfer. If it still leads
+/// two election timeouts later, it grants the candidate its vote for the next term as if the candidate had requested
+/// it. It thereby becomes a follower and can campaign again.
 async fn withdraw(replica: &Replica, to: ReplicaId, term: u64) {
     let (_, longest) = replica.raft().election_timeout();
     loop {
@@ -104,10 +107,10 @@ async fn withdraw(replica: &Replica, to: ReplicaId, term: u64) {
         let mut request = VoteRequest::campaign(term + 1, to, replica.log().last());
         request.past_lease = true;
         if let Err(error) = replica.raft().vote(&request).await {
-            tracing::warn!(%error, "a transfer of leadership is not withdrawn");
+            tracing::warn!(%error, "failed to abort a leadership transfer");
             return;
         }
-        tracing::info!(group = %replica.group(), "nobody took leadership over: this node stands for election like the others");
+        tracing::info!(group = %replica.group(), "leadership transfer timed out; stepping down for a new election");
     }
 }
 
@@ -123,7 +126,8 @@ impl Host {
         }
     }
 
-    /// A node with a replica in quarantine campaigns only when no other one wins: its log may be the longest. Then it hands over.
+    /// Whether a quarantine prevents this node from campaigning. The node does campaign if no other node wins, because
+    /// its log may be the longest. It then transfers leadership.
     fn quarantine_bars_campaigns(&self) -> bool {
         let patience = u128::from(QUARANTINED_AFTER * self.config.cluster.election_timeout_max_ms);
         let is_leaderless =
@@ -131,17 +135,19 @@ impl Host {
         self.tamperlock.any_quarantine().is_some() && !self.groups.all().any(is_leaderless)
     }
 
-    /// Whether this node leads only if nobody else does: it is drained, or about to leave the cluster.
+    /// Whether this node leads only as a last resort, because it is drained or being removed.
     pub(super) fn is_reluctant(&self) -> bool {
         self.is_draining() || self.is_to_leave()
     }
 
-    /// Whether an operator has drained this node. That is on the board, and so outlives this process, and ends with the supervisor.
+    /// Whether an operator has drained this node. The flag is on the status page, so it survives a restart of this
+    /// process but not of the supervisor.
     pub(super) fn is_draining(&self) -> bool {
         self.board.reader().get(Gauge::Draining) == 1
     }
 
-    /// Hands over all that this node leads, and keeps away from leadership until the node is undrained or restarted.
+    /// Drains or undrains this node. A drained node transfers and avoids all leadership until it is undrained or
+    /// restarted.
     pub(super) fn drain(&mut self, drains: bool) {
         self.board.set(Gauge::Draining, u64::from(drains));
         self.clocks.check_at_once();
@@ -156,28 +162,28 @@ impl Host {
         }
     }
 
-    /// Whether this node could take leadership at once, for which its replicas have to run and to write a vote. Its clock is reported
-    /// separately.
+    /// Whether this node could accept leadership immediately, which requires running replicas that can persist a vote.
+    /// The clock status is reported separately.
     pub(super) fn takes_leadership(&self) -> bool {
         let is_starting = self.cluster.formed().is_some() && !self.groups.are_complete();
         self.candidacy() != Candidacy::No
             && !self.is_reluctant()
             && self.disk.storage_serves()
             && !is_starting
-            // With the meta group's replica alone in quarantine it may be the only node that can serve clients.
+            // If only its meta replica is quarantined, this may be the only node that can serve clients.
             && !self.tamperlock.has_data_in_quarantine()
     }
 
-    /// Hands all groups that this node leads over to one transfer candidate, and returns its name.
+    /// Transfers the groups that this node leads to a single candidate, and returns the candidate's name.
     ///
     /// # Errors
-    /// This node leads nothing, or no node can take over all of it.
+    /// Returns an error if this node leads no group, or if no node can take over all of them.
     pub(super) fn hand_over(&self, to: Option<NodeId>) -> Result<String, ConsensusError> {
         self.transfer(to, TransferReason::Requested)
     }
 
-    /// Prepares a stop: hands leadership over, if need be to a node that lacks much, and takes none any more. `false`: there is
-    /// nothing to wait for, since this node leads nothing or no node can take over.
+    /// Prepares for shutdown: transfers leadership, to a lagging node if necessary, and stops accepting it. Returns
+    /// `false` if there is nothing to wait for, because this node leads no group or no node can take over.
     pub fn leave(&mut self) -> bool {
         self.leadership.is_leaving = true;
         self.update_candidacy();
@@ -187,8 +193,8 @@ impl Host {
         self.try_hand_over("stopping", TransferReason::Leaving)
     }
 
-    /// Whether a replica that has `matched` entries of a group that this node leads lacks next to nothing. A transfer succeeds only with the whole
-    /// log, and a leader that has begun one that fails does nothing more.
+    /// Whether a follower with match index `matched` has nearly all of the log of a group that this node leads. A
+    /// transfer succeeds only once the target has the whole log, and a failed transfer blocks the leader.
     pub(super) fn is_close(&self, group: GroupId, matched: Option<u64>, last: Option<u64>, now: u64) -> bool {
         let lag = self.groups.ages().known_lag(group, matched, now);
         let few = matched.map(|index| index + CANDIDATE_LAG_ENTRIES_MAX) >= last;
@@ -208,13 +214,14 @@ impl Host {
                 let is_wanted = to.is_none_or(|to| to == place.node);
                 // A transfer to a node that is not reachable would block.
                 let addr = self.rpc.addresses().of(place);
-                // A node with a replica in quarantine would hand over again. It is better than one that serves no client, or stops.
+                // A node with a quarantined replica would transfer leadership again. It is still better than a leader
+                // that cannot serve clients or is stopping.
                 let is_better = !self.tamperlock.is_quarantined(place.node)
                     || self.tamperlock.has_data_in_quarantine()
                     || self.candidacy() == Candidacy::No;
                 let takes_it = is_better && self.peers.takes_leadership(&addr, now);
                 let has_right_clock = !self.peers.is_clock_ahead(&addr);
-                // From one clock that is ahead to another one nothing is won.
+                // A transfer gains nothing if both clocks are ahead.
                 let clock_is_fine = has_right_clock || !self.clocks.is_ahead();
                 let matched = *matched;
                 let is_close = self.is_close(replica.group(), matched, status.last, now);
@@ -226,14 +233,14 @@ impl Host {
             .collect()
     }
 
-    /// Returns the names of the nodes that take over: one, unless this node gives up what it
-    /// can.
+    /// Starts the transfers and returns the names of the target nodes. There is a single target unless this node is
+    /// shedding every group that it can.
     fn transfer(&self, to: Option<NodeId>, reason: TransferReason) -> Result<String, ConsensusError> {
         let now = self.now();
         let with_candidates = |replica| (replica, self.candidates(replica, to, reason, now));
         let leads = |replica: &&Replica| replica.raft().is_leader();
         let led: Vec<(&Replica, Candidates)> = self.groups.common().filter(leads).map(with_candidates).collect();
-        // Who leads those is said for each.
+        // Operators choose the leaders of partitions individually.
         let partitions =
             self.groups.partitions().filter(|replica| reason != TransferReason::Requested && leads(replica));
         let partitions: Vec<(&Replica, Candidates)> = partitions.map(with_candidates).collect();
@@ -264,22 +271,22 @@ impl Host {
             begin_transfer(replica, candidate.replica);
         }
         if names.is_empty() {
-            let what = "online, with a disk that writes, a clock that is right and nearly all of the log, to take over leadership";
+            let what = "able to take over leadership (it must be online and caught up, with a working disk and a correct clock)";
             return Err(ConsensusError::Refused(match to {
-                Some(_) => format!("the node that is to lead is no voter that is {what}"),
+                Some(_) => format!("the target node is not a voter that is {what}"),
                 None => format!("no other voter is {what}"),
             }));
         }
         Ok(names.into_iter().collect::<Vec<_>>().join(", "))
     }
 
-    /// Begins to hand one group to a node, if that can take it. Returns whether it did.
+    /// Starts transferring one group to `node` if that node is eligible. Returns whether the transfer started.
     pub(super) fn hand_group_to(&self, replica: &Replica, node: NodeId, now: u64) -> bool {
         let candidates = self.candidates(replica, Some(node), TransferReason::Unfit, now);
         let Some(candidate) = candidates.get(&node).filter(|candidate| candidate.has_right_clock) else {
             return false;
         };
-        tracing::info!(group = %replica.group(), to = candidate.name, "leadership is handed over");
+        tracing::info!(group = %replica.group(), to = candidate.name, "transferring leadership");
         begin_transfer(replica, candidate.replica);
         true
     }
@@ -289,8 +296,9 @@ impl Host {
         self.groups.led().next().is_some()
     }
 
-    /// Brings the groups without a row to one leader, once no leader has changed for [`FOLLOW_AFTER`]: only that node can change the members. The data group goes to the
-    /// node that leads the meta group. If that cannot take it, the meta group goes to the node that leads the data.
+    /// Moves the groups without a partition record to a single leader, because only such a node can change the
+    /// membership. Acts once no leader has changed for [`FOLLOW_AFTER`] election timeouts. The data group moves to the
+    /// meta group's leader. If that node cannot take it over, the meta group moves to the data group's leader.
     pub(super) fn follow_meta(&mut self, now: u64) {
         let leaders: Vec<(GroupId, Option<NodeId>, u64)> = self
             .groups
@@ -336,7 +344,7 @@ impl Host {
                     && self.is_close(replica.group(), matched(*id), status.last, now)
             });
             if let Some((target, _)) = target {
-                tracing::info!(group = %replica.group(), %meta, "leadership follows the meta group's");
+                tracing::info!(group = %replica.group(), %meta, "transferring leadership to the meta group's leader");
                 begin_transfer(replica, target);
             }
         }
@@ -352,24 +360,27 @@ impl Host {
         }
     }
 
-    /// Hands over what this node still leads although it is about to stop, its disk stalls or a replica is in quarantine.
+    /// Retries transferring the groups that this node still leads although it should not, for example because it is
+    /// stopping, its disk is stalled or a replica is quarantined.
     pub(super) fn retry_hand_over(&mut self, now: u64) {
         if self.leadership.is_leaving {
-            // It may have been elected again, or have found no candidate, while load balancers have not noticed the stop yet.
+            // While load balancers have yet to notice the shutdown, the node may have been re-elected or found no
+            // candidate.
             self.hand_over_if_leading("stopping", TransferReason::Leaving, now);
         } else if self.disk.is_stalled() {
-            self.hand_over_if_leading("the disk stalls", TransferReason::Unfit, now);
+            self.hand_over_if_leading("the disk is stalled", TransferReason::Unfit, now);
         } else if self.tamperlock.any_quarantine().is_some() {
-            self.hand_over_if_leading("a copy is in quarantine", TransferReason::Unfit, now);
+            self.hand_over_if_leading("a replica is in quarantine", TransferReason::Unfit, now);
         } else if self.is_draining() {
             self.hand_over_if_leading("the node is drained", TransferReason::Unfit, now);
         } else if self.is_to_leave() {
-            // Also what it leads beside another one: only a node that leads all groups can remove it.
-            self.hand_over_if_leading("the node is to leave", TransferReason::Unfit, now);
+            // Transfer even if this node leads only some groups, because only a leader of all groups can remove it.
+            self.hand_over_if_leading("the node is being removed", TransferReason::Unfit, now);
         }
     }
 
-    /// Tries to hand over, every [`HAND_OVER_MS`]: there may be no candidate yet, or the message to it may be lost.
+    /// Attempts a transfer every [`TRANSFER_RETRY_MS`], because there may be no candidate yet or the message may be
+    /// lost.
     pub(super) fn hand_over_if_leading(&mut self, why: &str, reason: TransferReason, now: u64) {
         if self.leadership.hand_over.is_due(now) && self.leads() {
             self.leadership.hand_over.start(now, HAND_OVER_MS);
@@ -377,19 +388,19 @@ impl Host {
         }
     }
 
-    /// Whether a transfer has begun. That there is no candidate is logged once, however often it is tried.
+    /// Attempts a transfer and returns whether it started. A missing candidate is logged only once across retries.
     fn try_hand_over(&mut self, why: &str, reason: TransferReason) -> bool {
         match self.transfer(None, reason) {
             Ok(to) => {
                 self.leadership.warning.clear();
-                tracing::info!(to, "{why}: leadership is handed over");
+                tracing::info!(to, "{why}: transferring leadership");
                 return true;
             }
             Err(ConsensusError::NotLeader { .. }) => {}
-            // A cluster of one node has no other, and needs no warning.
+            // A single-node cluster never has a candidate, so no warning is needed.
             Err(_) if reason == TransferReason::Leaving && self.is_only_voter() => {}
             Err(error) => {
-                let warning = format!("{why}, and leadership stays: {error}");
+                let warning = format!("{why}, but leadership cannot be transferred: {error}");
                 if self.leadership.warning != warning {
                     tracing::warn!("{warning}");
                     self.leadership.warning = warning;
@@ -432,7 +443,7 @@ mod tests {
         assert!(host.takes_leadership());
         host.ping_if_due(0);
         assert!(!host.announcer.is_ping_due(1));
-        assert!(!host.leave(), "it leads nothing");
+        assert!(!host.leave(), "the node leads no group");
         assert!(!host.takes_leadership());
         assert!(host.announcer.is_ping_due(1));
     }
@@ -440,7 +451,7 @@ mod tests {
     #[test]
     fn one_node_takes_all_groups_over_or_none_does() {
         let best = |groups: &[Candidates]| one_for_all(groups.iter());
-        // Each is ahead in one group: the longer logs together decide, not each group by itself.
+        // Each node is ahead in one group. The combined log length decides.
         let meta = candidates(&[(2, true, true, 10), (3, true, true, 9)]);
         let data = candidates(&[(2, true, true, 100), (3, true, true, 105)]);
         assert_eq!(best(&[meta.clone(), data]), Some(NodeId(3)));
@@ -448,7 +459,7 @@ mod tests {
         let data = candidates(&[(2, true, true, 100)]);
         assert_eq!(best(&[meta.clone(), data]), Some(NodeId(2)));
         assert_eq!(best(&[meta, candidates(&[])]), None);
-        // A right clock is worth more than entries, being close more than both.
+        // Being caught up ranks first, then a correct clock, then the log length.
         let mixed = candidates(&[(1, true, false, 9), (2, true, true, 5), (3, false, true, 7)]);
         assert_eq!(best(&[mixed]), Some(NodeId(2)));
         assert_eq!(best(&[]), None);

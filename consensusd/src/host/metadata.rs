@@ -1,4 +1,5 @@
-//! The rows of the meta group on this node: read again when that has applied something, and written by the first leader that finds none.
+//! This node's cache of the metadata, which is reloaded whenever the meta group applies an entry. The first leader that
+//! finds no metadata writes the initial records.
 
 use super::Host;
 use super::events::Event;
@@ -18,14 +19,14 @@ use mareedb_ipc::wire::{META_GROUP, NodeId, encode};
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Id of the first node that is added to a cluster of release 0.1 that was recovered: no such cluster has formed with so many.
+/// Id of the first node added to a recovered release 0.1 cluster. No such cluster was formed with this many nodes.
 const FIRST_AFTER_RECOVERY: NodeId = NodeId(1_000);
-/// Bytes of one answer.
+/// Maximum size of one read response.
 const PAGE_BYTES: u32 = 256 << 10;
 
 #[derive(Default)]
 pub(super) struct RowWatch {
-    /// What the meta group had applied when the rows were read; `None`: they never were.
+    /// The meta group's applied index when the metadata was read, or `None` if it has not been read.
     read_at: Option<u64>,
     is_reading: bool,
     is_writing: bool,
@@ -40,16 +41,17 @@ impl RowWatch {
         self.is_writing
     }
 
-    /// Whether they were read after this entry was applied.
+    /// Whether the metadata was read after entry `index` was applied.
     pub(super) fn are_read_at(&self, index: u64) -> bool {
         self.read_at.is_some_and(|read_at| read_at >= index)
     }
 }
 
-/// Reads all rows, at one revision, once `applied` is applied: a restarted storaged may be behind for a moment.
+/// Reads all metadata records at a single revision. Waits for index `applied`, because a restarted storaged may briefly
+/// be behind.
 async fn read_rows(link: Arc<LogLink>, applied: u64) -> Result<Option<Rows>, String> {
     let mut items = Vec::new();
-    // The acts are before it, and only gateways read them.
+    // Skip the audit records, which sort before this key and which only gateways read.
     let (mut start, mut revision) = (Bytes::from(POLICY_ROW), None);
     loop {
         let request = ReadRequest {
@@ -68,7 +70,7 @@ async fn read_rows(link: Arc<LogLink>, applied: u64) -> Result<Option<Rows>, Str
         let page = match link.request(StorageRequest::Read(request)).await {
             StorageAnswer::Read(Ok(page)) => page,
             StorageAnswer::Read(Err(error)) => return Err(error.to_string()),
-            other => return Err(format!("storaged answered something else: {other:?}")),
+            other => return Err(format!("unexpected response from storaged: {other:?}")),
         };
         revision = Some(page.revision);
         items.extend(page.items);
@@ -80,14 +82,14 @@ async fn read_rows(link: Arc<LogLink>, applied: u64) -> Result<Option<Rows>, Str
     Rows::read(pairs).map_err(|error| error.to_string())
 }
 
-/// After a write that failed, for example for want of a majority, the next one waits so long.
+/// Delay after a failed write, for example one that had no quorum.
 const WRITE_PAUSE: Duration = Duration::from_millis(50);
 
 impl Host {
-    /// Reads the rows again if the meta group has applied anything since.
+    /// Reloads the metadata if the meta group has applied entries since the last read.
     pub(super) fn watch_rows(&mut self) {
         let meta = self.groups.get(META_GROUP);
-        // After a restart raft's own state names no applied entry at first.
+        // Right after a restart, Raft's own state has no applied entry.
         let Some(applied) = meta.and_then(Replica::applied) else {
             return;
         };
@@ -111,7 +113,8 @@ impl Host {
                 if rows.is_none() {
                     self.write_first_rows();
                 }
-                // A node that was added applies the log from its beginning, when others were members, maybe at the same addresses.
+                // An added node replays the log from the start, when other nodes were members, possibly at the same
+                // addresses.
                 let me = self.cluster.my_id();
                 let rows = rows.filter(|rows| me.is_none_or(|me| rows.nodes.contains_key(&me)));
                 let members = |rows: Option<&Rows>| rows.map(|rows| rows.nodes.clone());
@@ -136,18 +139,18 @@ impl Host {
                 if have_members_changed {
                     self.save_members();
                     self.forget_addresses();
-                    // All nodes show the new members with their lags at once.
+                    // Let all nodes show the new members and their lag immediately.
                     self.announcer.ping_at_once();
                 }
                 self.save_level();
                 self.coordinator_looks_at_once();
             }
-            // A replica that restarts serves no reads for a moment.
-            Err(why) => tracing::debug!(why, "the rows of the meta group cannot be read"),
+            // A restarting replica briefly serves no reads.
+            Err(why) => tracing::debug!(why, "failed to read the cluster metadata"),
         }
     }
 
-    /// Nodes of release 0.1 apply rows without knowing them.
+    /// Writes the initial metadata if this node leads. Release 0.1 nodes apply the records without interpreting them.
     fn write_first_rows(&mut self) {
         let meta = self.groups.get(META_GROUP);
         let leads = meta.filter(|meta| meta.raft().leading_term().is_some());
@@ -155,7 +158,7 @@ impl Host {
             let mut rows = Rows::of(formed);
             let bootstrap = self.cluster.bootstrap();
             if bootstrap.and_then(Bootstrap::recovered_from).is_some() {
-                // RAFT-5: `formed` names this node alone, and its logs may still name the lost ones.
+                // RAFT-5: `formed` lists only this node, but its logs may still refer to the lost members.
                 rows.cluster.next_node = rows.cluster.next_node.max(FIRST_AFTER_RECOVERY);
             }
             let txn = rows.first_write();
@@ -163,7 +166,7 @@ impl Host {
         }
     }
 
-    /// Writes rows, unless that is under way. `call`: who has asked for it.
+    /// Writes metadata unless a write is already in progress. `call` is the request that caused the write, if any.
     pub(super) fn write_rows(&mut self, txn: Txn, call: Option<Call>) {
         let Some(meta) = self.groups.get(META_GROUP) else {
             return;
@@ -174,9 +177,9 @@ impl Host {
         let proposals = meta.proposals().clone();
         self.events.spawn(async move {
             let written = proposals.write(txn).await;
-            // Also after a comparison that failed: if this node reads wrong rows, the next one fails, too.
+            // Also back off after a failed comparison. If this node reads wrong metadata, the next one fails too.
             if written != Ok(true) {
-                tracing::debug!(?written, "the rows of the meta group are not written");
+                tracing::debug!(?written, "failed to write the cluster metadata");
                 sleep(WRITE_PAUSE).await;
             }
             let call = call.filter(|_| written == Ok(true));
@@ -184,18 +187,18 @@ impl Host {
         });
     }
 
-    /// `call`: the request whose change is written.
+    /// Handles the end of a metadata write. `call` is the request whose change was written, if any.
     pub(super) fn rows_written(&mut self, call: Option<Call>) {
         self.rows.is_writing = false;
         if let Some(call) = call {
             self.request_written(call);
         }
-        // Whatever became of it: they are read again, and written if there are still none.
+        // Whatever the result, reload the metadata. The initial records are written again if there are still none.
         self.rows.read_at = None;
         self.watch_rows();
     }
 
-    /// MEM-6: the data directory names the next level before any log has it.
+    /// MEM-6: records the next format level in the data directory before any log uses it.
     pub(super) fn save_level(&mut self) {
         let Some(level) = self.cluster.rows().map(|rows| rows.cluster.next_level) else {
             return;

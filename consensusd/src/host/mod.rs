@@ -1,7 +1,7 @@
-//! The main loop: moves messages between rings and replicas, and does what is due.
+//! The main loop, which moves messages between the rings and the replicas and runs periodic work.
 //!
-//! The loop itself never waits for the disk or a peer: whatever does is a task, which reports back by an event. Each part of the loop's state
-//! belongs to one file of this folder, which alone changes it.
+//! The loop never waits for the disk or for a peer. Such work runs in tasks, which report back through events. Each
+//! part of the loop's state is owned and modified by a single file in this folder.
 
 mod admin;
 mod announce;
@@ -62,9 +62,9 @@ use tamperlock::TamperLock;
 use timer::Timer;
 use tokio::sync::Notify;
 
-/// Messages that are taken from one ring before the others have their turn.
+/// Maximum number of messages consumed from one ring before moving on to the next.
 const BATCH: usize = 256;
-/// Bootstrap, retention, and where the data group's leader is, are looked after so often.
+/// Interval of maintenance work: bootstrap, log retention and leader co-location.
 const MAINTENANCE_MS: u64 = 100;
 
 /// The state of consensusd. Times in it are milliseconds since the process started.
@@ -89,7 +89,7 @@ pub struct Host {
     reach: Reach,
     coordinator: Coordinator,
     partitions: partitions::Partitions,
-    /// Requests to change the members.
+    /// Pending membership requests.
     requests: Vec<Waiting>,
     leadership: Leadership,
     disk: DiskWatch,
@@ -97,13 +97,14 @@ pub struct Host {
     tamperlock: TamperLock,
     announcer: Announcer,
     maintenance: Timer,
-    /// REC-1: a node that says that the cluster was recovered without this one. From then on this one takes no part in the old cluster.
+    /// REC-1: the address of a node that reported that the cluster was recovered without this node. Once it is set,
+    /// this node no longer participates in the old cluster.
     recovered_without: Option<String>,
 }
 
 impl Host {
-    /// A host over these rings. `name`: the configured name of this node, or the host name. `wake` is notified when [`Host::turn`] has to be
-    /// called.
+    /// Creates a host on the given rings. `name` is this node's configured name or host name. `wake` is notified
+    /// whenever [`Host::turn`] must be called.
     pub fn new(
         config: Config,
         name: String,
@@ -168,7 +169,7 @@ impl Host {
         self.groups.are_starting() || self.bft.as_ref().is_some_and(Bft::is_restoring)
     }
 
-    /// The replicas that run.
+    /// Returns the running replicas.
     pub fn replicas(&self) -> impl Iterator<Item = &Replica> {
         self.groups.all()
     }
@@ -178,13 +179,14 @@ impl Host {
         u64::try_from(elapsed.as_millis()).unwrap_or(u64::MAX)
     }
 
-    /// One turn: takes messages, does what is due, sends what waits. `true`: sleep until the doorbell, a wake, or a tick.
+    /// Runs one loop iteration: receives messages, runs due work and flushes outgoing messages. Returns `true` if the
+    /// caller may sleep until the next doorbell, wake-up or tick.
     ///
     /// # Errors
-    /// A ring is corrupt.
+    /// Returns an error if a ring is corrupt.
     ///
     /// # Panics
-    /// A replica cannot start, or replicas fail again and again: the process has to end.
+    /// Panics if a replica cannot start or fails repeatedly, so that the process exits.
     pub fn turn(&mut self) -> Result<bool, RingError> {
         self.board.beat();
         let mut quiet = self.link.progress()?;
@@ -218,7 +220,7 @@ impl Host {
                 Event::Partition(event) => self.partition_event(event),
                 Event::Chain(group, event) => self.chain_event(group, event),
                 Event::Restored(restored) => self.validator_restored(*restored),
-                Event::StartFailed(why) => panic!("a replica cannot start: {why}"),
+                Event::StartFailed(why) => panic!("failed to start a replica: {why}"),
             }
         }
     }
@@ -239,17 +241,17 @@ impl Host {
         self.partitions.read_at_once();
         self.groups.add(replica);
         if self.cluster.is_removed() {
-            // It was told so while this one started.
+            // The removal notice arrived while this replica was starting.
             self.groups.end_all();
         }
         self.end_recovery();
-        // A node that was added answers stale reads once it has read its row.
+        // An added node serves stale reads once it has read its member record.
         self.maintenance.expire();
-        // The others learn that this node takes leadership.
+        // Notify the other members that this node accepts leadership.
         self.announcer.ping_at_once();
     }
 
-    /// The order matters: most of it may make a ping due, and all of it may change the view.
+    /// Runs the periodic work. The order matters: most steps can trigger a ping, and all of them can change the view.
     fn do_what_is_due(&mut self) {
         let now = self.now();
         self.groups.note_woken();

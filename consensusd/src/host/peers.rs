@@ -1,4 +1,4 @@
-//! Messages of the other nodes: connections, and the frames that come over them.
+//! Handles connection events and frames from other nodes.
 
 use super::{BATCH, Host};
 use crate::bootstrap::Message;
@@ -11,7 +11,7 @@ use mareedb_ipc::wire::peer::{DownReason, PeerIn, Way};
 use mareedb_ipc::wire::{decode, decode_record};
 
 impl Host {
-    /// `true`: there are no more messages.
+    /// Handles a batch of peer messages. Returns `true` if the rings are drained.
     pub(super) fn take_from_peers(&mut self) -> Result<bool, RingError> {
         let mut quiet = true;
         for way in [Way::Peer, Way::Bulk] {
@@ -38,7 +38,7 @@ impl Host {
                 } else {
                     self.rpc.bulk_up(&addr);
                 }
-                // Streams of appends need one of the two connections.
+                // Append streams can use either of the two connections.
                 self.resume_replication(&addr);
             }
             PeerIn::Down { addr, why } => match way {
@@ -51,7 +51,7 @@ impl Host {
                 Ok(frame) if self.bft.is_some() => self.bft_frame_received(&from, frame, now),
                 Ok(frame) => self.frame_received(&from, self.sender_addr(&from), frame, now),
                 Err(error) => {
-                    tracing::warn!(peer = from.identity.name, %error, "a frame is dropped");
+                    tracing::warn!(peer = from.identity.name, %error, "dropping a malformed frame");
                 }
             },
         }
@@ -60,7 +60,7 @@ impl Host {
     fn connected(&mut self, addr: &str, peer: PeerHello) {
         tracing::info!(addr, peer = peer.identity.name, "connected");
         self.cluster.connected(addr, &peer.identity);
-        // Another node at a member's address does not show that the member is back.
+        // A different node at a member's address does not mean that the member is back.
         if self.cluster.is_member(&peer.identity) || self.cluster.formed().is_none() {
             self.rpc.gone_nodes().frame_received(addr);
         }
@@ -70,7 +70,7 @@ impl Host {
     }
 
     fn disconnected(&mut self, addr: &str, why: DownReason) {
-        // Logged once, however long it lasts and whatever the reasons are; but that the node rejects this one is news.
+        // Log an outage once, whatever its length and causes, but log again if the peer starts or stops rejecting us.
         let before = self.peers.down_reason(addr);
         let rejects = |why| matches!(why, DownReason::Rejected | DownReason::Recovered);
         if before.is_none_or(|before| rejects(before) != rejects(why)) {
@@ -78,7 +78,7 @@ impl Host {
         }
         // In BFT mode there is no recovery, and any node could claim one.
         if why == DownReason::Recovered && self.recovered_without.is_none() && self.bft.is_none() {
-            tracing::warn!(by = addr, "this node's cluster was recovered without it: it serves nothing any more");
+            tracing::warn!(by = addr, "the cluster was recovered without this node, which no longer serves requests");
             self.recovered_without = Some(addr.to_owned());
             self.cluster_was_recovered(addr);
         }
@@ -93,11 +93,11 @@ impl Host {
         }
     }
 
-    /// `member`: the address of the member that has sent it; `None`: nobody who counts has.
+    /// Handles a frame. `member` is the sender's address, or `None` if the sender is not a verified member.
     pub(super) fn frame_received(&mut self, from: &PeerHello, member: Option<String>, frame: Frame, now: u64) {
         let is_member = member.is_some();
         let addr = member.as_deref().unwrap_or(&from.identity.addr);
-        // Before the cluster is formed any sender counts, and is shown as it presents itself.
+        // Until the cluster is formed, every sender is accepted and shown with the identity that it presents.
         if is_member || self.cluster.formed().is_none() {
             self.peers.frame_received(addr, from, now);
             self.rpc.gone_nodes().frame_received(addr);
@@ -108,7 +108,7 @@ impl Host {
             self.rpc.frame_received(addr);
         }
         match frame {
-            // Only members are believed.
+            // These frames are accepted only from members.
             Frame::Ping { .. }
             | Frame::DiskStalled
             | Frame::Clock { .. }
@@ -117,7 +117,7 @@ impl Host {
             | Frame::Leads(_)
             | Frame::Bft(_)
                 if !is_member => {}
-            // SEC-4
+            // SEC-4: when TLS is required, responses are accepted only from members.
             Frame::Response { .. } if !is_member && self.requires_tls() => {}
             Frame::Founding(_) | Frame::Authenticated { .. } => {}
             Frame::Bft(message) => self.validator_heard(from, message, now),
@@ -137,13 +137,13 @@ impl Host {
                 let limit = self.rpc.command_limit();
                 limit.set_member_limit(addr, &from.identity.name, command_bytes);
             }
-            // Also of a node that is to be added, if it is where it says.
+            // A node that is being added may report too, if it is reachable at its advertised address.
             Frame::Report(bytes) => match NodeReport::decode(&bytes) {
                 Ok(report) if is_member || self.peers.is_run(addr, from.start) => {
                     self.peers.set_node_report(addr, report, now);
                 }
                 Ok(_) => {}
-                Err(error) => tracing::warn!(addr, %error, "a report is dropped"),
+                Err(error) => tracing::warn!(addr, %error, "dropping a malformed node report"),
             },
             Frame::Leads(bytes) => {
                 if let Some(node) = from.identity.id.filter(|_| self.bft.is_none()) {
@@ -161,7 +161,7 @@ impl Host {
                 Ok(message) => {
                     self.bootstrap_message(&from.identity, is_member, message, now);
                 }
-                Err(_) => tracing::warn!(addr, "a bootstrap message is dropped"),
+                Err(_) => tracing::warn!(addr, "dropping a malformed bootstrap message"),
             },
             Frame::Request { route, call, request } => {
                 self.request_received(from, member.as_deref(), route, call, request)
@@ -171,7 +171,7 @@ impl Host {
     }
 
     fn request_received(&mut self, from: &PeerHello, member: Option<&str>, route: Route, call: u64, request: Request) {
-        // FORM-2: the sender's hello counts as much as the frame.
+        // FORM-2: the cluster in the sender's hello must match as well as the one in the frame.
         let cluster = from.identity.cluster;
         let is_foreign = cluster.is_some_and(|cluster| cluster != route.cluster);
         let is_heard = !is_foreign && self.recovered_without.is_none();
@@ -182,14 +182,14 @@ impl Host {
             return self.attest_requested(addr, route, call, question.clone());
         }
         let why = match (self.groups.get(route.group), member) {
-            // Whoever has not heard of it yet finds no quorum.
+            // This denies a quorum to nodes that have not learned of the recovery yet.
             _ if self.recovered_without.is_some() => "the cluster was recovered without these nodes",
             (Some(replica), Some(addr)) if !is_foreign => {
                 replica.on_request(from, addr, route, call, request);
                 return;
             }
-            _ if is_foreign => "the frame is of another cluster than its sender",
-            (Some(_), _) => "the sender is no member, or not reached where that member is",
+            _ if is_foreign => "the frame and its sender belong to different clusters",
+            (Some(_), _) => "the sender is not a member, or is not reachable at the member's address",
             (None, _) => "the group is not ready",
         };
         let addr = member.unwrap_or(&from.identity.addr);
@@ -197,7 +197,7 @@ impl Host {
         self.rpc.send(addr, &refusal);
     }
 
-    /// Ends the back-off of replication to a peer that is reachable again.
+    /// Resets the replication backoff for a peer that is reachable again.
     fn resume_replication(&self, addr: &str) {
         for replica in self.groups.led() {
             let members = replica.raft().members();
@@ -206,7 +206,7 @@ impl Host {
             let raft = replica.raft().clone();
             rt::spawn(async move {
                 if let Err(error) = raft.reset_backoff(there).await {
-                    tracing::debug!(%error, "back-off");
+                    tracing::debug!(%error, "failed to reset the replication backoff");
                 }
             });
         }

@@ -1,4 +1,5 @@
-//! Which replicas this node has: it starts those that storaged holds, makes those that the rows give it, and drops those that they have taken away.
+//! Manages which replicas this node hosts. It starts the ones that storaged holds, creates the ones that the metadata
+//! assigns to it, and drops the ones that are no longer assigned.
 
 use super::Host;
 use super::events::Event;
@@ -14,13 +15,13 @@ use mareedb_ipc::wire::storage::ToStorage;
 use mareedb_ipc::wire::{FIRST_DATA_GROUP, GroupId, META_GROUP, NodeId, ReplicaId};
 use std::time::Duration;
 
-/// A new replica waits so long for its parent on this node to apply the split. Then it gets a snapshot instead.
+/// How long a new replica waits for its local parent to apply the split before it falls back to a snapshot.
 const PARENT_MS: u64 = 10_000;
-/// The pause after a cut that has failed, for example on a full disk.
+/// Delay after a failed clone, for example on a full disk.
 const CUT_PAUSE: Duration = Duration::from_millis(500);
 
 impl Host {
-    /// Starts what is due, once the cluster is formed and storaged has reported its state.
+    /// Starts and drops replicas as needed, once the cluster is formed and storaged has reported its state.
     pub(super) fn start_replicas(&mut self, now: u64) {
         let (None, Some(me), true) = (&self.bft, self.cluster.my_id(), self.recovery.is_done()) else {
             return;
@@ -30,7 +31,7 @@ impl Host {
         }
         let is_first_member = self.cluster.bootstrap().is_some_and(Bootstrap::is_first_member);
         let first = InitialCluster::replica(FIRST_DATA_GROUP, me);
-        // A node that was added learns from the rows whether it is to have one.
+        // An added node learns from the metadata whether it should host the first partition.
         let has_first = !self.groups.have_rows() && (is_first_member || self.cluster.rows().is_some());
         if has_first && self.groups.begun(FIRST_DATA_GROUP).is_none() && !self.recovery.is_dropped(first) {
             self.begin_replica(FIRST_DATA_GROUP, first, None);
@@ -39,7 +40,7 @@ impl Host {
             for (child, parent) in self.uncut_children() {
                 self.begin_replica(child, InitialCluster::replica(child, me), Some(parent));
             }
-            // REC-3: a child that was cut just before a crash still has the members that are lost.
+            // REC-3: a child that was cloned just before a crash still lists the lost members.
             let has_others =
                 |replica: &&Replica| replica.raft().members().voters().into_iter().any(|voter| voter != replica.id());
             let waiting: Vec<GroupId> = self.groups.all().filter(has_others).map(Replica::group).collect();
@@ -79,7 +80,7 @@ impl Host {
         if is_new && self.cluster.bootstrap().is_some_and(Bootstrap::is_first_member) {
             self.tamperlock.await_first_leaf(now);
         }
-        // One without a log may still be cut from its parent.
+        // A replica without a log may still be cloned from its parent.
         let stored = self
             .recovery
             .all_stored()
@@ -92,7 +93,8 @@ impl Host {
         self.replies.send(&FromConsensus::ChainsKept(self.group_ids()));
     }
 
-    /// Makes a replica that a row names: by a cut if it can, otherwise empty. PART-3: none is empty before a majority holds its group.
+    /// Creates an assigned replica, by cloning its parent if possible and otherwise empty. PART-3: an empty replica is
+    /// created only after a majority holds the group's state.
     fn make_replica(&mut self, group: GroupId, replica: ReplicaId, row: &PartitionRow, (me, now): (NodeId, u64)) {
         let state = row.parent.and_then(|parent| self.partitions.state(parent));
         if state.is_some_and(|state| state.cuts.contains(&group)) {
@@ -115,7 +117,7 @@ impl Host {
         self.start_replica(group, parent);
     }
 
-    /// Starts a replica that was begun, from what storaged has reported last.
+    /// Starts a registered replica from the state that storaged last reported.
     pub(super) fn start_replica(&self, group: GroupId, parent: Option<GroupId>) {
         let (Some(bootstrap), Some(generation), Some(replica)) =
             (self.cluster.bootstrap(), self.recovery.generation(), self.groups.begun(group))
@@ -127,7 +129,7 @@ impl Host {
         };
         let start = Start {
             group,
-            // The state has the range that is in force.
+            // The state machine holds the effective range.
             range: KeyRange::whole(),
             replica,
             parent,
@@ -157,7 +159,7 @@ impl Host {
                     Event::ReplicaStarted(replica)
                 }
                 Err(why) if parent.is_some() => {
-                    tracing::warn!(%group, why, "a new partition does not start yet");
+                    tracing::warn!(%group, why, "failed to start a new partition; will retry");
                     rt::sleep(CUT_PAUSE).await;
                     Event::CutFailed(group)
                 }
@@ -167,12 +169,13 @@ impl Host {
     }
 
     fn drop_replica(&mut self, group: GroupId, replica: ReplicaId) {
-        // Not one that is starting, nor the last one: the rows of a survivor may be older than its replicas.
+        // Never drop a replica that is starting or is the last one. A survivor's metadata may be older than its
+        // replicas.
         let is_last = |running: &Replica| running.raft().members().voters().into_iter().eq([replica]);
         if self.groups.get(group).map_or(self.groups.begun(group).is_some(), is_last) {
             return;
         }
-        tracing::info!(%group, %replica, "the partition has moved away: its replica is dropped");
+        tracing::info!(%group, %replica, "dropping the local replica of a partition that has moved");
         let (running, link) = (self.groups.remove(group), self.link.clone());
         self.groups.begin_to_drop(group, replica);
         self.recovery.note_dropped(replica);

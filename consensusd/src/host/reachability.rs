@@ -1,10 +1,12 @@
-//! Finds the members where they are now, and dials back the nodes that are no members yet.
+//! Tracks the members' current addresses, and dials back nodes that are not members yet.
 //!
-//! A member at whose address another node answers is nowhere: its address is empty, and nobody there.
+//! If a different node responds at a member's address, the member is unreachable and its address is set to the empty
+//! string.
 //!
-//! MEM-1: frames of a member count only if they come from the run of a node that this one reaches by dialling: at the address of the member's
-//! row or, if it does not answer there, at one of this node's own `cluster.peers` or where it has discovered one. An address that the sender names itself would let a copy of
-//! a member's disk vote in its place.
+//! MEM-1: a member's frames are accepted only if they come from the same run of the node that this node reaches by
+//! dialling. This node dials the address in the member's record. If the member does not respond there, it dials its own
+//! `cluster.peers` and the discovered addresses. Trusting an address supplied by the sender would let a copy of a
+//! member's disk vote in that member's place.
 
 use super::Host;
 use crate::replica::Replica;
@@ -17,26 +19,28 @@ use mareedb_ipc::wire::view::ClusterView;
 use mareedb_ipc::wire::{META_GROUP, NodeId};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// After so long without a leader that it knows, a node may have missed a change of the members.
+/// Time without a known leader after which a node may have missed a membership change.
 const UNLED_MS: u64 = 10_000;
-/// A member that does not answer at its address for so long is looked for at this node's `cluster.peers`, and where nodes were discovered.
+/// Time without a response at its address after which a member is searched for in `cluster.peers` and at the discovered
+/// addresses.
 const SILENT_MS: u64 = 5_000;
-/// A node that is no member is dialled for so long after its last frame.
+/// How long a non-member is dialled after its last frame.
 const CALLER_MS: u64 = 60_000;
-/// So many are dialled at most. Anybody can name addresses, and they must not take the places of the members among those that gatewayd dials.
+/// Maximum number of non-members to dial. Any host can advertise addresses, and these must not crowd the members out of
+/// gatewayd's dial targets.
 const CALLERS_MAX: usize = PEERS_MAX / 4;
 
 #[derive(Default)]
 pub(super) struct Reach {
-    /// When a member that this node knows has last led.
+    /// When a known member was last seen leading.
     led_at: u64,
-    /// Members that do not answer at the address of their row, and since when.
+    /// When each member stopped responding at its recorded address.
     silent: BTreeMap<NodeId, u64>,
-    /// Addresses that others have named as their own, and when they last did: nodes that are no members, and members at another address.
+    /// Addresses advertised by non-members and by members that have moved, with the time of the last frame.
     callers: BTreeMap<String, u64>,
-    /// Addresses of nodes that are to be added.
+    /// Addresses of nodes that are being added.
     wanted: BTreeSet<String>,
-    /// Where discovery finds nodes, and where those of other clusters.
+    /// The discovered addresses for this cluster, and those for other clusters.
     found: (Vec<String>, Vec<String>),
 }
 
@@ -56,18 +60,18 @@ impl Reach {
 }
 
 impl Host {
-    /// Where this node looks for others: `cluster.peers`, and where discovery finds some.
+    /// Returns the addresses at which this node searches for members: `cluster.peers` and the discovered ones.
     fn known_addrs(&self) -> impl Iterator<Item = &String> {
         self.config.cluster.peers.iter().chain(&self.reach.found.0)
     }
 
-    /// The rows may have newer addresses than those where the members were found.
+    /// Resolves all member addresses again, because the metadata may have newer ones.
     pub(super) fn forget_addresses(&mut self) {
         self.rpc.addresses().set(BTreeMap::new());
         self.find_members(self.now());
     }
 
-    /// Looks where each member answers.
+    /// Determines the address at which each member responds.
     pub(super) fn find_members(&mut self, now: u64) {
         let known_addrs: Vec<String> = self.known_addrs().cloned().collect();
         let reach = &mut self.reach;
@@ -87,7 +91,7 @@ impl Host {
                 let elsewhere = known_addrs.iter().find(answers).cloned();
                 let elsewhere = elsewhere.filter(|_| reach.is_lost(member.id, now));
                 if self.peers.is_taken(known, member.facts.incarnation) {
-                    // As after a lost disk: the machine runs a new node.
+                    // The machine runs a new node, for example after losing its disk.
                     elsewhere.unwrap_or_default()
                 } else {
                     elsewhere.or(present).unwrap_or_else(|| known.clone())
@@ -101,7 +105,7 @@ impl Host {
         }
     }
 
-    /// Dials these addresses, too.
+    /// Sets the additional addresses to dial.
     pub(super) fn reach_for(&mut self, wanted: &[String]) {
         self.reach.wanted = wanted.iter().cloned().collect();
     }
@@ -137,17 +141,17 @@ impl Host {
         }
         targets.extend(self.reach.callers.keys().map(unexpected));
         if self.cluster.rows().is_none() {
-            // gatewayd may have connections to members that were added since the cluster formed.
+            // gatewayd may be connected to members that were added after the cluster formed.
             let connected = self.peers.connected().map(|(addr, _)| addr.to_owned());
             targets.extend(connected.map(|addr| (addr, None)));
         }
         targets.extend(self.reach.wanted.iter().map(unexpected));
-        // This node's previous address: if it answers there, two nodes run on copies of one directory.
+        // Dial this node's previous address. If the same node responds there, the data directory was cloned.
         let me = formed.members.iter();
         let me = me.filter(|member| Some(member.id) == self.cluster.my_id());
         targets.extend(me.map(|member| unexpected(&member.facts.addr)));
         for member in others {
-            // Another member may have taken the place of one that has moved.
+            // Another member may now use the address of one that has moved.
             let expected = (!lost(member.id)).then_some(member.id);
             targets.insert(member.facts.addr.clone(), expected);
         }
@@ -155,8 +159,8 @@ impl Host {
         targets
     }
 
-    /// Whether a rejection from an address says something about this node. Any cluster may run at an address that discovery has found, at
-    /// this node's former address, and at that of a node to be added.
+    /// Whether a rejection from `addr` indicates a problem with this node. An unrelated cluster may run at a discovered
+    /// address, at this node's former address, or at the address of a node that is being added.
     pub(super) fn expects_member_at(&self, addr: &str) -> bool {
         let is_found = self.reach.found.0.iter().any(|found| found == addr);
         if self.cluster.formed().is_none() {
@@ -166,13 +170,14 @@ impl Host {
         self.cluster.others().any(|member| is_configured || member.facts.addr == addr)
     }
 
-    /// The address at which this node reaches the member that has sent a frame (MEM-1); `None`: the frame does not count.
+    /// Returns the address at which this node reaches the member that sent a frame, or `None` if the sender is not a
+    /// verified member (MEM-1).
     pub(super) fn sender_addr(&self, from: &PeerHello) -> Option<String> {
         let sender = &from.identity;
         if !self.cluster.is_member(sender) {
             return None;
         }
-        // A node that is not in this node's rows yet is reached at the address that it names, or not at all.
+        // A node that is not in the local metadata yet can be reached only at its advertised address.
         let known = sender.id.and_then(|id| self.rpc.addresses().get(id));
         if known.is_none() && !self.takes_strangers() {
             return None;
@@ -185,7 +190,7 @@ impl Host {
         self.peers.is_run(&addr, from.start).then_some(addr)
     }
 
-    /// Notes that a member leads which this node knows.
+    /// Records the current time if a known member leads the meta group.
     pub(super) fn note_leader(&mut self, view: &ClusterView, now: u64) {
         let leader = view.group(META_GROUP).and_then(|meta| meta.leader);
         if leader.is_some_and(|leader| view.member(leader).is_some()) {
@@ -197,13 +202,13 @@ impl Host {
         self.config.tls.mode == TlsMode::Required
     }
 
-    /// Whether a node counts that is in no row here (MEM-2). SEC-4: a removed node still has its certificate. So where certificates count, the rows of a
-    /// known leader come first.
+    /// Whether nodes without a local member record are accepted (MEM-2). SEC-4: a removed node still has its
+    /// certificate, so when TLS is required, the metadata from a known leader takes precedence.
     fn takes_strangers(&self) -> bool {
         !self.requires_tls() || self.bft.is_some() || self.now() >= self.reach.led_at + UNLED_MS
     }
 
-    /// Nodes without a cluster that have called lately: name and address.
+    /// Returns the name and address of each node without a cluster that has made contact recently.
     pub(super) fn waiting_nodes(&self) -> Vec<(String, String)> {
         if self.cluster.formed().is_none() {
             return Vec::new();
@@ -213,7 +218,7 @@ impl Host {
         waiting.map(|node| (node.name.clone(), node.addr.clone())).collect()
     }
 
-    /// The nodes that have called lately and do not count, as they answer when they are dialled.
+    /// Returns the recent unverified senders, with the identities that they present when dialled back.
     fn callers(&self) -> impl Iterator<Item = &NodeIdentity> {
         let callers = self.reach.callers.keys();
         let peers = callers.filter_map(|addr| self.peers.get(addr));
@@ -221,19 +226,19 @@ impl Host {
         hellos.map(|hello| &hello.identity)
     }
 
-    /// Whether this node runs at another address than the cluster knows, and no leader reaches it there (MEM-1).
+    /// Whether this node's address differs from the recorded one and no leader reaches it (MEM-1).
     pub(super) fn has_moved(&self) -> bool {
         let me = self.cluster.my_id();
         let mut members = self.cluster.members().iter();
         let mine = members.find(|member| Some(member.id) == me);
         let is_elsewhere = mine.is_some_and(|mine| mine.facts.addr != self.cluster.addr());
         let meta = self.groups.get(META_GROUP);
-        // The others need as long to find it.
+        // The other members wait equally long before they search for this node.
         let is_silent = |meta: &Replica| !meta.is_in_touch() && meta.leader_silence_ms() >= u128::from(SILENT_MS);
         is_elsewhere && self.cluster.others().next().is_some() && meta.is_some_and(is_silent)
     }
 
-    /// Members at an address where nobody looks for them (MEM-1): name and address.
+    /// Returns the name and address of each member that has moved to an address where it is not searched for (MEM-1).
     pub(super) fn moved_members(&self, now: u64) -> Vec<(String, String)> {
         let own = self.cluster.identity();
         let has_moved = self.has_moved();
@@ -247,7 +252,7 @@ impl Host {
         moved.map(|node| (node.name.clone(), node.addr.clone())).collect()
     }
 
-    /// Notes a frame that does not count: its sender is dialled, so that it can be told why.
+    /// Records an unverified sender, which is then dialled back so that it can learn why its frames are ignored.
     pub(super) fn called_by(&mut self, sender: &NodeIdentity, now: u64) {
         let callers = &mut self.reach.callers;
         if callers.len() < CALLERS_MAX || callers.contains_key(&sender.addr) {
@@ -278,7 +283,7 @@ mod tests {
         hello
     }
 
-    /// node1 of a cluster of three, whose file has this peer.
+    /// Returns node1 of a three-node cluster, with `peer` in its `cluster.peers`.
     fn node1(node: &NodeInProcess, peer: &str) -> Host {
         let mut host = host(node, "node1");
         host.config.cluster.peers = vec![peer.to_owned()];
@@ -295,23 +300,23 @@ mod tests {
         let mut host = node1(&node, "10.9.9.2:7001");
         let (known, copy) = ("10.0.0.2:7001", "10.9.9.2:7001");
         let (true_one, cloned) = (member(2, 7, known), member(2, 8, copy));
-        assert_eq!(host.sender_addr(&true_one), None, "it was not dialled yet");
+        assert_eq!(host.sender_addr(&true_one), None, "the member has not been dialled yet");
         host.peers.up(known, true_one.clone());
         host.peers.up(copy, cloned.clone());
         for now in [1, 2 * SILENT_MS] {
             host.find_members(now);
             assert_eq!(host.sender_addr(&true_one).as_deref(), Some(known));
-            assert_eq!(host.sender_addr(&cloned), None, "it runs on a copy");
+            assert_eq!(host.sender_addr(&cloned), None, "the sender is a clone");
         }
-        assert_eq!(host.moved_members(2 * SILENT_MS), [], "it is there");
-        // The member has moved, and the file has its new address.
+        assert_eq!(host.moved_members(2 * SILENT_MS), [], "the member is at its recorded address");
+        // The member has moved, and `cluster.peers` lists its new address.
         host.peers.down(known, mareedb_ipc::wire::peer::DownReason::Refused);
         host.find_members(3 * SILENT_MS);
-        assert_eq!(host.sender_addr(&cloned), None, "it may be back in a moment");
+        assert_eq!(host.sender_addr(&cloned), None, "the member may still return to its old address");
         host.find_members(4 * SILENT_MS);
         assert_eq!(host.sender_addr(&cloned).as_deref(), Some(copy));
-        assert_eq!(host.moved_members(4 * SILENT_MS), [], "it is known there");
-        // The file does not have it.
+        assert_eq!(host.moved_members(4 * SILENT_MS), [], "the new address is configured");
+        // `cluster.peers` does not list the new address.
         host.config.cluster.peers.clear();
         host.called_by(&cloned.identity, 4 * SILENT_MS);
         let moved = host.moved_members(4 * SILENT_MS);
@@ -320,7 +325,7 @@ mod tests {
         assert!(targets.contains_key(known) && targets.contains_key(copy));
     }
 
-    /// MEM-2: it may have been added while this node was away, and lead.
+    /// MEM-2: the sender may have been added while this node was offline, and may now be the leader.
     #[tokio::test]
     async fn a_node_that_is_in_no_row_counts_unless_it_was_removed() {
         let node = NodeInProcess::small("{}");
@@ -349,13 +354,13 @@ mod tests {
         }
         let targets = host.targets(0);
         assert!(targets.len() < PEERS_MAX / 2 && targets.contains_key("10.0.0.2:7001"));
-        // Who calls again keeps its place, and the others give theirs up.
+        // A node that makes contact again keeps its slot, and the others expire.
         host.called_by(&stranger(0), CALLER_MS - 1);
         host.find_members(CALLER_MS);
         assert_eq!(host.reach.callers.keys().collect::<Vec<_>>(), ["10.1.0.1:0"]);
     }
 
-    /// It applies the log from its beginning, when another node had the address of a member.
+    /// An added node replays the log from the start, when a different node had a current member's address.
     #[tokio::test]
     async fn a_node_that_was_added_does_not_look_for_earlier_members() {
         let node = NodeInProcess::small("{}");

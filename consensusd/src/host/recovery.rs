@@ -1,4 +1,4 @@
-//! Recovery: asks storaged what it holds, at the start and each time that a replica has ended, and starts replicas from that.
+//! Requests the stored state from storaged, at startup and whenever a replica has stopped, and starts replicas from it.
 
 use super::{BATCH, Host};
 use crate::rt;
@@ -12,10 +12,10 @@ use std::collections::{BTreeMap, BTreeSet};
 #[derive(Default)]
 pub(super) struct Recovery {
     recovered: Option<Recovered>,
-    /// The number of the last `Hello` to storaged, which a report repeats.
+    /// The sequence number of the last `Hello` to storaged, which its report echoes.
     last_hello: u64,
-    /// Groups that have ended, with the number of the `Hello` whose report they restart from: earlier reports are from before they
-    /// ended.
+    /// Stopped groups, each with the number of the `Hello` whose report it restarts from. Earlier reports predate the
+    /// stop.
     ended: BTreeMap<GroupId, u64>,
     dropped: BTreeSet<ReplicaId>,
 }
@@ -35,18 +35,18 @@ impl Recovery {
         Some(self.recovered.as_ref()?.generation)
     }
 
-    /// The replicas of the last report, unless they were dropped since.
+    /// Returns the replicas in the last report that have not been dropped since.
     pub(super) fn all_stored(&self) -> impl Iterator<Item = &ReplicaState> {
         let replicas = self.recovered.iter().flat_map(|recovered| recovered.replicas.values());
         replicas.filter(|state| !self.is_dropped(state.replica))
     }
 
-    /// That of a group.
+    /// Returns the stored state of a group's replica, unless it was dropped.
     pub(super) fn stored(&self, group: GroupId) -> Option<&ReplicaState> {
         self.recovered.as_ref()?.replicas.get(&group).filter(|state| !self.is_dropped(state.replica))
     }
 
-    /// RAFT-5: such a replica is never made again, whatever old rows say.
+    /// Whether a replica was dropped. RAFT-5: it is never recreated, even if stale metadata lists it.
     pub(super) fn is_dropped(&self, replica: ReplicaId) -> bool {
         self.dropped.contains(&replica)
     }
@@ -57,7 +57,7 @@ impl Recovery {
 }
 
 impl Host {
-    /// Asks storaged for a report, which it sends after all operations that are in the ring.
+    /// Requests a report from storaged, which sends it after processing all operations already in the ring.
     pub(super) fn hello_to_storage(&mut self) {
         self.recovery.last_hello += 1;
         let (link, number) = (self.link.clone(), self.recovery.last_hello);
@@ -73,7 +73,7 @@ impl Host {
         self.recovery.ended.insert(group, self.recovery.last_hello);
     }
 
-    /// `true`: there are no more messages.
+    /// Handles a batch of messages from storaged. Returns `true` if the ring is drained.
     pub(super) fn take_from_storage(&mut self) -> Result<bool, RingError> {
         for _ in 0..BATCH {
             let Some(message) = self.rings.next_from_storage()? else {
@@ -91,7 +91,7 @@ impl Host {
                     self.storage_recovered(number, recovered, &records);
                 }
                 Some(FromStorage::Up { .. }) => {
-                    // Its previous run may have died before it answered a `Hello`.
+                    // The previous storaged may have crashed before responding to a `Hello`.
                     if !self.recovery.is_done() || !self.recovery.ended.is_empty() {
                         self.hello_to_storage();
                     }
@@ -111,7 +111,7 @@ impl Host {
     }
 
     fn storage_recovered(&mut self, number: u64, recovered: Recovered, records: &[NodeRecord]) {
-        tracing::info!(after_ms = self.now(), groups = recovered.replicas.len(), "storaged has reported what it holds");
+        tracing::info!(after_ms = self.now(), groups = recovered.replicas.len(), "received the stored state from storaged");
         if self.recovery.recovered.replace(recovered).is_none() {
             self.read_bft_records(records);
             self.start_bootstrap(records);

@@ -1,4 +1,4 @@
-//! The rings of the main loop, with outboxes before those to gatewayd.
+//! The main loop's rings. Each ring to gatewayd has an outbox in front of it.
 
 use mareedb_ipc::wire::gateway::ToConsensus;
 use mareedb_ipc::wire::peer::{PeerIn, Way};
@@ -8,7 +8,7 @@ use serde::de::DeserializeOwned;
 use std::sync::Arc;
 use tokio::sync::Notify;
 
-/// The ends of consensusd's rings, except for the one to storaged, which the log link has.
+/// consensusd's ring endpoints, except for the sender to storaged, which the log link owns.
 pub struct Lanes {
     from_storage: Receiver,
     to_client: Sender,
@@ -50,7 +50,7 @@ fn next<T: DeserializeOwned>(ring: &mut Receiver) -> Result<Option<T>, RingError
 }
 
 impl Rings {
-    /// `wake` makes the main loop turn, which has to call [`Rings::flush`].
+    /// Creates the outboxes. `wake` wakes the main loop, which must then call [`Rings::flush`].
     pub(super) fn new(lanes: Lanes, wake: &Arc<Notify>) -> Rings {
         let outbox = |sender: &Sender| {
             let wake = wake.clone();
@@ -71,7 +71,7 @@ impl Rings {
         &self.bulk
     }
 
-    /// Rings to and from gatewayd are of one size.
+    /// Returns the maximum message size, which is the same for all rings to and from gatewayd.
     pub(super) fn message_max(&self) -> usize {
         self.lanes.to_peer.max_message()
     }
@@ -95,7 +95,7 @@ impl Rings {
         })
     }
 
-    /// Sends what waits in the outboxes. `true`: the doorbell rings before more can be sent.
+    /// Flushes the outboxes. Returns `true` if nothing more can be sent until the doorbell rings.
     pub(super) fn flush(&mut self) -> Result<bool, RingError> {
         let mut quiet = self.client.flush(&mut self.lanes.to_client)?;
         quiet &= self.peer.flush(&mut self.lanes.to_peer)?;
@@ -103,7 +103,7 @@ impl Rings {
         Ok(quiet)
     }
 
-    /// Arms the doorbell for new messages. `false`: there are some already.
+    /// Arms the doorbell for new messages. Returns `false` if messages are already waiting.
     pub(super) fn arm(&mut self) -> Result<bool, RingError> {
         let mut quiet = self.lanes.from_storage.arm()?;
         quiet &= self.lanes.from_client.arm()?;

@@ -1,4 +1,4 @@
-//! Tests of the main loop, which hold the other ends of its rings.
+//! Main loop tests, which hold the opposite ends of its rings.
 
 use super::*;
 use crate::bootstrap::{IDENTITY, Identity};
@@ -10,10 +10,10 @@ use mareedb_ipc::wire::{FIRST_DATA_GROUP, META_GROUP, RandomId, encode};
 use mareedb_ipc::{Lane, Role};
 use std::time::Duration;
 
-/// A generous bound, since the machine may be slow.
+/// A generous timeout, since the machine may be slow.
 const PATIENCE: Duration = Duration::from_secs(40);
 
-/// The host of a node of this name.
+/// Creates the host for a node with the given name.
 pub(super) fn host(node: &NodeInProcess, name: &str) -> Host {
     let mut inheritance = node.attach(Role::Consensus);
     let lanes = Lanes::take(&mut inheritance);
@@ -41,7 +41,8 @@ async fn a_reported_command_limit_outlives_consensusd() {
     assert!(largest.refusal(1001).is_some());
 }
 
-/// LIVE-4: storaged may restart between its report and the start of the replicas, and forget what it had applied without a flush.
+/// LIVE-4: storaged may restart between its report and the start of the replicas, and lose applied state that was not
+/// flushed.
 #[tokio::test]
 async fn known_entries_are_applied_again_when_replicas_start() {
     let node = NodeInProcess::small("{}");
@@ -55,7 +56,7 @@ async fn known_entries_are_applied_again_when_replicas_start() {
     host.hello();
     let mut applied = Vec::new();
     let deadline = rt::now() + PATIENCE;
-    // Some more turns show whether it is requested once.
+    // Run extra iterations to check that each apply is requested only once.
     let mut more = 100;
     while more > 0 && rt::now() < deadline {
         host.turn().unwrap();
@@ -81,7 +82,7 @@ async fn known_entries_are_applied_again_when_replicas_start() {
                             group
                         }
                         StorageRequest::CurrentSnapshot { group } => group,
-                        // The rows are read, too.
+                        // The host also reads the metadata.
                         StorageRequest::Read(_) => continue,
                         ref other => panic!("{other:?}"),
                     };

@@ -1,6 +1,6 @@
-//! Times at which something in the main loop is due.
+//! Timers for the main loop's periodic work.
 
-/// A time in milliseconds since the process started. A new timer is due at once.
+/// A deadline in milliseconds since the process started. A new timer is due immediately.
 #[derive(Debug, Default)]
 pub(super) struct Timer(u64);
 
@@ -9,7 +9,7 @@ impl Timer {
         now >= self.0
     }
 
-    /// Whether it is due. If so, it is due again after `every_ms`.
+    /// Returns whether the timer is due and, if so, restarts it with `every_ms`.
     pub(super) fn fires(&mut self, now: u64, every_ms: u64) -> bool {
         let is_due = self.is_due(now);
         if is_due {
@@ -22,12 +22,12 @@ impl Timer {
         self.0 = now + after_ms;
     }
 
-    /// Makes it due after `after_ms` at the latest.
+    /// Makes the timer due after `after_ms` at the latest.
     pub(super) fn within(&mut self, now: u64, after_ms: u64) {
         self.0 = self.0.min(now + after_ms);
     }
 
-    /// Makes it due at once.
+    /// Makes the timer due immediately.
     pub(super) fn expire(&mut self) {
         self.0 = 0;
     }

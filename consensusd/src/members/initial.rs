@@ -21,7 +21,7 @@ pub struct Facts {
 /// A member of a formed or proposed cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Member {
-    /// From 1 in the order of names.
+    /// The node id, assigned from 1 in name order.
     pub id: NodeId,
     /// The node as it was when the cluster was proposed.
     pub facts: Facts,
@@ -32,12 +32,12 @@ pub struct Member {
 pub struct InitialCluster {
     /// The cluster's id.
     pub cluster: RandomId,
-    /// By name. The first one has proposed the cluster.
+    /// The members, sorted by name. The first one proposed the cluster.
     pub members: Vec<Member>,
 }
 
 impl InitialCluster {
-    /// The replica of a node in one of the first two groups. Later ones get larger ids (RAFT-5).
+    /// Returns the id of a node's initial replica in a group. Replicas created later get larger ids (RAFT-5).
     pub fn replica(group: GroupId, node: NodeId) -> ReplicaId {
         ReplicaId(u64::from(group.0) << 32 | node.0)
     }
@@ -45,7 +45,7 @@ impl InitialCluster {
     pub fn groups() -> [(GroupId, KeyRange); 2] {
         [(META_GROUP, KeyRange::whole()), (FIRST_DATA_GROUP, KeyRange::whole())]
     }
-    /// Whether this cluster wins over one that shares a member: the larger one does.
+    /// Whether this cluster takes precedence over another that shares a member. The larger cluster wins.
     pub(crate) fn outranks(&self, other: &InitialCluster) -> bool {
         (self.members.len(), self.cluster) > (other.members.len(), other.cluster)
     }
@@ -55,7 +55,7 @@ impl InitialCluster {
     }
 }
 
-/// The id of a data directory in BFT mode. It follows from its key, so that a node that is dialled vouches for that.
+/// Returns the incarnation used in BFT mode. It is derived from the public key, so a dialled node vouches for its key.
 pub fn incarnation_of(public_key: &[u8; 32]) -> RandomId {
-    RandomId(u128::from_be_bytes(*sha256(&[public_key]).first_chunk().expect("32 bytes")))
+    RandomId(u128::from_be_bytes(*sha256(&[public_key]).first_chunk().expect("a SHA-256 digest has 32 bytes")))
 }

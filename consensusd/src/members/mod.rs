@@ -1,8 +1,9 @@
-//! The members of the cluster: what their rows want, and the steps that lead there.
+//! Cluster membership: the desired state in the metadata, and the steps that reach it.
 //!
-//! Rows say what is wanted. The meta group's leader, here called the coordinator, brings the groups' memberships to what the rows want,
-//! one step at a time, and the rows to what has become of it. Each step may be repeated: after a crash anywhere the next coordinator looks at
-//! rows and memberships, and goes on. Everything here is a function of what is known; [`crate::host`] carries the steps out.
+//! The meta group's leader, called the coordinator, moves the groups' memberships towards the desired state one step at
+//! a time, and records the progress in the metadata. Every step is idempotent, so after a crash at any point the next
+//! coordinator reads the metadata and memberships and resumes. This module contains only pure functions;
+//! [`crate::host`] executes the steps.
 
 mod initial;
 pub mod plan;
@@ -21,57 +22,57 @@ use mareedb_ipc::wire::NodeId;
 use mareedb_ipc::wire::lasting::hello::NodeIdentity;
 use std::collections::BTreeMap;
 
-/// What the coordinator knows of a node at this moment.
+/// The state of a node as the coordinator currently observes it.
 #[derive(Clone, Debug, Default)]
 pub struct Seen {
-    /// Milliseconds since it was last heard; `None`: it is not online. 0 for the coordinator itself.
+    /// Milliseconds since the last contact, or `None` if the node is offline. It is 0 for the coordinator itself.
     pub silence_ms: Option<u64>,
-    /// For how long it has not been online, in milliseconds.
+    /// How long the node has been offline, in milliseconds.
     pub away_ms: u64,
-    /// For how long it has not been online with a disk that writes, in milliseconds.
+    /// How long the node has been offline or without a working disk, in milliseconds.
     pub unable_ms: u64,
-    /// What it says of itself, if it can be dialled at the address that it names.
+    /// The identity that the node presents, if it is reachable at its advertised address.
     pub identity: Option<NodeIdentity>,
-    /// Its last report; nodes of release 0.1 send none.
+    /// The node's last report. Release 0.1 nodes send none.
     pub report: Option<NodeReport>,
-    /// Whether its disk writes.
+    /// Whether the node's disk completes writes.
     pub writes: bool,
-    /// For how long it has been fit to lead, in milliseconds; `None`: it is not.
+    /// How long the node has been fit to lead, in milliseconds, or `None` if it is unfit.
     pub fit_ms: Option<u64>,
-    /// Whether it lacks next to nothing of any group's log.
+    /// Whether the node has nearly all of every group's log.
     pub is_close: bool,
-    /// Whether it lacks next to nothing of the logs, but has a copy in quarantine. It is not `is_close` then.
+    /// Whether the node has nearly all of the logs but has a quarantined replica. If so, `is_caught_up` is false.
     pub has_only_log: bool,
-    /// Whether it lacks next to nothing of the logs that it still gets.
+    /// Whether the node has nearly all of the logs that are still replicated to it.
     pub follows: bool,
-    /// Whether some group has a replica on it, or may have one until its last change of members is committed.
+    /// Whether any group has a replica on the node, or may have one until its latest membership change commits.
     pub has_replicas: bool,
 }
 
-/// Silence up to which a node is heard.
+/// Time since the last contact within which a node counts as responsive.
 const HEARD_MS: u64 = 1_000;
 
 impl Seen {
-    /// Whether it can take part in a decision now.
+    /// Whether the node has been in contact recently enough to take part in a decision.
     pub fn is_heard(&self) -> bool {
         self.silence_ms.is_some_and(|ms| ms < HEARD_MS)
     }
 
-    /// Whether it could vote now: it is heard, its disk writes, and it has the data.
+    /// Whether the node could vote now: it is responsive, has a working disk and is caught up.
     pub fn could_vote(&self) -> bool {
         self.is_heard() && self.writes && self.is_close
     }
 
-    /// Whether it could acknowledge an entry now, which a node in quarantine does too.
+    /// Whether the node could acknowledge an entry now, which is possible even in quarantine.
     pub fn could_acknowledge(&self) -> bool {
         self.is_heard() && self.writes && (self.is_close || self.has_only_log)
     }
 }
 
-/// What the coordinator knows of all nodes.
+/// The coordinator's observations of all nodes.
 pub type AllSeen = BTreeMap<NodeId, Seen>;
 
-/// Whether all nodes that stay and work know of this one: they take its frames, and can follow it.
+/// Whether all healthy nodes that are not leaving know of `node`, and so accept its frames and can follow it.
 fn is_known_to_all(node: NodeId, rows: &Rows, seen: &AllSeen) -> bool {
     let others = rows.there().filter(|(id, _)| **id != node);
     let mut others = others.filter(|(_, row)| row.state != NodeState::Leaving);

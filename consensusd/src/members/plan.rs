@@ -1,4 +1,4 @@
-//! The next rows, by what has become of the last ones.
+//! Computes the next version of the metadata from the observed state of the nodes.
 
 use super::{AllSeen, NodeRow, NodeState, Rows, Seen, is_known_to_all};
 use mareedb_config::is_loopback;
@@ -7,33 +7,33 @@ use mareedb_ipc::wire::lasting::command::LEVEL;
 use mareedb_ipc::wire::lasting::hello::NodeIdentity;
 use mareedb_ipc::world::{Failpoint, failpoint};
 
-/// A node that has been asked to join and is not heard for so long is given up.
+/// How long a joining node may be offline before its addition is abandoned.
 const JOIN_MS: u64 = 600_000;
 
-/// What is known of a node by the rows.
+/// Updates a member record with the node's observed addresses and public key.
 fn update(row: &mut NodeRow, seen: &Seen) {
     let leads_elsewhere = |identity: &&NodeIdentity| {
         let is_here = |addr: &str| addr.rsplit_once(':').is_some_and(|(host, _)| is_loopback(host));
-        // There each of the others would find itself.
+        // Every other node would reach itself at a loopback address.
         is_here(&identity.addr) && !is_here(&row.facts.addr)
     };
     if let Some(identity) = seen.identity.as_ref().filter(|one| !leads_elsewhere(one)) {
         row.facts.addr.clone_from(&identity.addr);
         row.facts.rest_addr.clone_from(&identity.rest_addr);
     }
-    // The first one that it tells stays: another one would be another node's.
+    // The first reported key is permanent. A different key would belong to another node.
     if let Some(report) = seen.report.as_ref().filter(|_| row.public_key.is_empty()) {
         row.public_key.clone_from(&report.public_key);
     }
 }
 
-/// Ends a node's membership for ever: its name may be given to another one.
+/// Marks a node as permanently removed and frees its name for reuse.
 pub fn remove(row: &mut NodeRow) {
     row.state = NodeState::Removed;
     row.facts.name.clear();
 }
 
-/// The next rows; `None`: they are as they should be. `me`: the node that coordinates.
+/// Returns the updated metadata, or `None` if no change is needed. `me` is the coordinator.
 pub fn next(rows: &Rows, seen: &AllSeen, me: NodeId) -> Option<Rows> {
     let mut next = rows.clone();
     let mut replaced = Vec::new();
@@ -49,7 +49,7 @@ pub fn next(rows: &Rows, seen: &AllSeen, me: NodeId) -> Option<Rows> {
             }
             NodeState::Joining if seen_node.away_ms > JOIN_MS => row.state = NodeState::Leaving,
             NodeState::Leaving if !seen_node.has_replicas => remove(row),
-            // A member that no group has any more was lost with the majority: somebody has recovered the cluster without it.
+            // A member that is in no group was lost with the majority, and the cluster was recovered without it.
             NodeState::Member if !seen_node.has_replicas => remove(row),
             _ => {}
         }
@@ -59,18 +59,18 @@ pub fn next(rows: &Rows, seen: &AllSeen, me: NodeId) -> Option<Rows> {
             && row.state != NodeState::Removed
         {
             row.state = NodeState::Leaving;
-            // One that is there votes until the new one does.
+            // A replaced node that is online keeps voting until its replacement does.
             row.is_lost = !seen.get(&id).is_some_and(Seen::is_heard);
         }
     }
-    // After a recovery a node may be left that was only to be read from, or to leave. It votes now, and others can join.
+    // The survivor of a recovery may be a read-only or leaving node. Make it a voter so that others can join.
     if !next.nodes.values().any(NodeRow::may_vote)
         && let Some(row) = next.nodes.get_mut(&me)
         && row.state != NodeState::Removed
     {
         row.state = NodeState::Member;
         (row.reads_only, row.is_lost) = (false, false);
-        // Nobody takes its place then.
+        // The survivor is no longer being replaced.
         for row in next.nodes.values_mut() {
             row.replaces = row.replaces.filter(|old| *old != me);
         }
@@ -82,12 +82,13 @@ pub fn next(rows: &Rows, seen: &AllSeen, me: NodeId) -> Option<Rows> {
     (next != *rows).then_some(next)
 }
 
-/// MEM-6: whether all nodes have saved the next level. None of them can be started any more with an executable that does not know it.
+/// MEM-6: whether all nodes have saved the next format level, after which none can start with a release that does not
+/// support it.
 fn is_saved(rows: &Rows, seen: &AllSeen) -> bool {
     who_has_not_saved(rows, seen).next().is_none() || failpoint(Failpoint::LevelAssumed)
 }
 
-/// Names of the nodes that have not saved the next level, or cannot say so now.
+/// Returns the names of the nodes that have not saved the next format level, or cannot confirm it now.
 pub fn who_has_not_saved<'a>(rows: &'a Rows, seen: &'a AllSeen) -> impl Iterator<Item = &'a str> {
     let wanted = rows.cluster.next_level;
     let has_saved = move |id: &NodeId| {
@@ -99,8 +100,9 @@ pub fn who_has_not_saved<'a>(rows: &'a Rows, seen: &'a AllSeen) -> impl Iterator
     others.map(|(_, row)| row.facts.name.as_str())
 }
 
-/// The level to which a cluster goes by itself: a new one to the highest that was known where each of its data directories was made. Others
-/// wait for somebody who says so, and until then each node may go back to its previous release.
+/// Returns the format level that the cluster adopts automatically: the highest one supported by all releases that
+/// created its data directories. An upgraded cluster waits for an operator to finalize, and until then every node can
+/// be rolled back.
 pub fn next_level(rows: &Rows, seen: &AllSeen) -> u32 {
     let first_level = |(id, _): (&NodeId, &NodeRow)| {
         let report = seen.get(id).and_then(|seen| seen.report.as_ref());
@@ -111,7 +113,7 @@ pub fn next_level(rows: &Rows, seen: &AllSeen) -> u32 {
     rows.cluster.next_level.max(known.min(LEVEL))
 }
 
-/// Who does not know a level, or cannot say so now.
+/// Returns the names of the nodes that do not support `level`, or cannot confirm it now.
 pub fn who_lacks_level(rows: &Rows, seen: &AllSeen, level: u32) -> Vec<String> {
     let lacks = |(id, _): &(&NodeId, &NodeRow)| {
         let seen = seen.get(id).filter(|seen| seen.is_heard());
@@ -140,7 +142,7 @@ mod tests {
             (row.state, row.reads_only) = (state, reads_only);
             let mut seen = seen_of(&rows);
             assert_eq!(next(&rows, &seen), None, "node 2 votes");
-            // No group has it any more.
+            // Node 2 is no longer in any group.
             seen.insert(NodeId(2), Seen::default());
             let found = next(&rows, &seen).expect("node 1 is alone");
             assert_eq!(found.nodes[&NodeId(2)].state, NodeState::Removed);
@@ -150,8 +152,8 @@ mod tests {
         rows.nodes.get_mut(&NodeId(1)).unwrap().state = NodeState::Leaving;
         let reader = rows.nodes.get_mut(&NodeId(2)).unwrap();
         (reader.reads_only, reader.replaces) = (true, Some(NodeId(1)));
-        let found = next(&rows, &seen_of(&rows)).expect("nobody else votes");
-        assert_eq!(found.nodes[&NodeId(2)].replaces, None, "its job would never end");
+        let found = next(&rows, &seen_of(&rows)).expect("there is no other voter");
+        assert_eq!(found.nodes[&NodeId(2)].replaces, None, "the replacement job would never finish");
     }
 
     fn joining(rows: &mut Rows, id: u64) -> &mut NodeRow {
@@ -170,10 +172,10 @@ mod tests {
         seen.insert(NodeId(4), heard());
         let late = NodeReport { newest_node: Some(NodeId(3)), ..heard().report.unwrap() };
         seen.get_mut(&NodeId(2)).unwrap().report = Some(late);
-        assert_eq!(next(&rows, &seen), None, "node 2 would not take its frames");
-        // A node that is away cannot be waited for: it learns of the new one from its frames.
+        assert_eq!(next(&rows, &seen), None, "node 2 would not accept frames from node 4");
+        // An offline node is not waited for. It learns of the new node from that node's frames.
         seen.insert(NodeId(2), Seen::default());
-        let found = next(&rows, &seen).expect("it is a member now");
+        let found = next(&rows, &seen).expect("node 4 becomes a member");
         assert_eq!(found.nodes[&NodeId(4)].state, NodeState::Member);
     }
 
@@ -186,14 +188,14 @@ mod tests {
         let found = next(&rows, &seen).unwrap();
         let old = &found.nodes[&NodeId(3)];
         assert!(old.state == NodeState::Leaving && old.is_lost);
-        assert_eq!(next(&found, &seen), None, "its replicas are still there");
+        assert_eq!(next(&found, &seen), None, "node 3 still has replicas");
         let found = next(&rows, &seen_of(&rows)).unwrap();
-        assert!(!found.nodes[&NodeId(3)].is_lost, "it is online");
+        assert!(!found.nodes[&NodeId(3)].is_lost, "node 3 is online");
         seen.insert(NodeId(3), Seen::default());
         let found = next(&found, &seen).unwrap();
         let old = &found.nodes[&NodeId(3)];
         assert!(old.state == NodeState::Removed && old.facts.name.is_empty());
-        assert_eq!(next(&found, &seen), None, "it stays so for ever");
+        assert_eq!(next(&found, &seen), None, "removal is permanent");
     }
 
     /// MEM-6
@@ -209,12 +211,12 @@ mod tests {
             next(&rows, &seen)
         };
         for id in 1..=3 {
-            assert_eq!(set(id, 0, 0), None, "nobody has asked for it");
+            assert_eq!(set(id, 0, 0), None, "the upgrade has not been finalized");
         }
         for id in 1..=2 {
-            assert_eq!(set(id, 0, 1), None, "node 3 is of an earlier release");
+            assert_eq!(set(id, 0, 1), None, "node 3 was created by an earlier release");
         }
-        let found = set(3, 0, 1).expect("a new cluster");
+        let found = set(3, 0, 1).expect("a new cluster raises its level automatically");
         assert_eq!((found.cluster.level, found.cluster.next_level), (0, 1));
         rows = found;
         for (id, expected) in [(1, 0), (2, 0), (3, 1)] {

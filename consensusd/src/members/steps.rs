@@ -1,7 +1,8 @@
-//! The next step of a group's membership towards what the rows want.
+//! Computes the next step that moves a group's membership towards the desired state.
 //!
-//! A change of two or more voters takes two entries: a joint membership, in which both old and new voters need a majority, then the new one.
-//! Who leads may die between them. So whoever leads ends a joint membership first, whoever began it (MEM-4).
+//! Changing two or more voters takes two entries: a joint membership, which requires a majority of both the old and the
+//! new voters, and then the new membership. The leader may crash in between, so every leader first completes a joint
+//! membership, regardless of which node started it (MEM-4).
 
 use super::{AllSeen, InitialCluster, NodeState, Rows, Seen};
 use crate::messages::raft::{Membership, Place};
@@ -9,30 +10,31 @@ use mareedb_ipc::wire::{GroupId, NodeId, ReplicaId};
 use mareedb_ipc::world::{Failpoint, failpoint};
 use std::collections::BTreeSet;
 
-/// What the leader of a group does next.
+/// The next action of a group's leader.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Step {
-    /// All is as wanted.
+    /// The membership matches the desired state.
     Nothing,
-    /// It gives the group these members.
+    /// Change the group to this membership.
     Change(Membership),
-    /// It is not to vote any more, and hands leadership over before anything else: a leader that is no voter would lead on.
+    /// Transfer leadership first, because the leader is losing its vote and would otherwise keep leading as a
+    /// non-voter.
     HandOver,
-    /// It waits, for the nodes that are named.
+    /// Wait for the described condition.
     Wait(String),
 }
 
 /// A group whose members may change.
 pub struct Group<'a> {
-    /// The group.
+    /// The group's id.
     pub id: GroupId,
-    /// Its members, all of which are committed.
+    /// The committed membership.
     pub members: &'a Membership,
-    /// This node, which leads it.
+    /// This node, which leads the group.
     pub me: NodeId,
-    /// The nodes that are to vote.
+    /// The desired voters.
     pub voters: &'a BTreeSet<NodeId>,
-    /// Nodes that other groups need first: the meta group is the last one that a node leaves.
+    /// Nodes that are still in other groups. A node leaves the meta group last.
     pub needed_elsewhere: BTreeSet<NodeId>,
 }
 
@@ -49,11 +51,14 @@ impl Group<'_> {
         Membership { voters, places: self.members.places.clone() }
     }
 
-    /// MEM-5: who lacks for a change from or to these voters; `None`: a majority could commit it now. The consensus library counts by the new voters as soon
-    /// as the change is in the leader's log: without a majority of them not even a change back is possible, and no write is while one of that
-    /// majority still gets a copy of the data.
+    /// MEM-5: returns the unavailable nodes that block a change from or to `voters`, or `None` if a majority could
+    /// commit it now.
+    ///
+    /// The consensus library uses the new voters as soon as the change is in the leader's log. Without a majority of
+    /// them, the change cannot even be reverted, and writes stall while a member of that majority is still receiving a
+    /// snapshot.
     fn missing(&self, voters: &BTreeSet<ReplicaId>, seen: &AllSeen) -> Option<Vec<String>> {
-        // The voters that give way only have to commit the change. Those that take over need the data.
+        // The outgoing voters only have to commit the change. The incoming voters need the data.
         let are_present = self.members.voters.len() == 1 && self.members.voters[0] == *voters;
         let is_there = |replica: &ReplicaId| {
             let seen = self.node(*replica).and_then(|node| seen.get(&node));
@@ -68,7 +73,7 @@ impl Group<'_> {
     }
 
     fn change_voters(&self, voters: Vec<BTreeSet<ReplicaId>>, seen: &AllSeen) -> Step {
-        // The end of a joint membership needs only the new voters, and may be the way out when the old ones are lost.
+        // Leaving a joint membership needs only the new voters, and may be the only option if the old ones are lost.
         let before = match &self.members.voters[..] {
             [one] => Some(one),
             _ => None,
@@ -77,13 +82,13 @@ impl Group<'_> {
         let mut missing = all.filter_map(|voters| self.missing(voters, seen));
         match missing.next() {
             Some(names) if !failpoint(Failpoint::VotersUnready) => {
-                Step::Wait(format!("{} to be online with all of the data", names.join(", ")))
+                Step::Wait(format!("{} to be online and caught up", names.join(", ")))
             }
             _ => Step::Change(self.with_voters(voters)),
         }
     }
 
-    /// The next step, by the rows and by what is known of the nodes.
+    /// Returns the next step, given the metadata and the observed state of the nodes.
     pub fn next(&self, rows: &Rows, seen: &AllSeen) -> Step {
         let Some(last) = self.members.voters.last() else {
             return Step::Nothing;
@@ -103,7 +108,7 @@ impl Group<'_> {
             if !wanted.is_disjoint(last) {
                 return Step::HandOver;
             }
-            // Only a voter can take leadership over: the new ones vote beside this node first.
+            // Only a voter can take over leadership, so the new voters first join alongside this node.
             wanted.insert(me);
         }
         let added = rows.there().filter(|(id, row)| {
@@ -126,12 +131,12 @@ impl Group<'_> {
             return Step::Change(members);
         }
         if wanted != *last {
-            // With one voter more or less, each majority of the old ones has a node in common with each of the new ones.
+            // If only one voter is added or removed, every old majority overlaps every new majority.
             let voters =
                 if last.symmetric_difference(&wanted).count() > 1 { vec![last.clone(), wanted] } else { vec![wanted] };
             return self.change_voters(voters, seen);
         }
-        // A node that is removed learns so from its replica, if it can.
+        // If possible, a node learns of its removal through its own replica.
         let leaves = |place: &Place| {
             let row = rows.nodes.get(&place.node);
             let stays = row.is_some_and(|row| !matches!(row.state, NodeState::Leaving | NodeState::Removed));
@@ -159,7 +164,7 @@ mod tests {
         nodes.map(|node| InitialCluster::replica(GROUP, node)).collect()
     }
 
-    /// A group with these members, the first of which vote.
+    /// Builds a membership of `nodes` nodes with the given voter sets.
     fn members(nodes: u64, voters: &[&[u64]]) -> Membership {
         let place = |node| Place {
             node: NodeId(node),
@@ -201,7 +206,7 @@ mod tests {
             alone.insert(NodeId(lost), Seen::default());
         }
         assert_eq!(next(&joint, &all, &rows, &alone), Step::Change(members(5, &[&all])));
-        // MEM-4: whatever is wanted meanwhile.
+        // MEM-4: the joint change completes even if the desired voters have changed.
         assert_eq!(next(&joint, &[1, 2, 3], &rows, &seen), Step::Change(uniform.clone()));
         assert_eq!(next(&uniform, &all, &rows, &seen), Step::Nothing);
     }
@@ -216,15 +221,15 @@ mod tests {
         assert_eq!(next(&all, &[1, 2], &rows, &seen), Step::Change(learner.clone()));
         let gone = members(2, &[&[1, 2]]);
         assert_eq!(next(&learner, &[1, 2], &rows, &seen), Step::Change(gone.clone()));
-        // It has not heard yet that it votes no longer.
+        // Node 3 has not yet learned that it is no longer a voter.
         seen.get_mut(&NodeId(3)).unwrap().follows = false;
         assert_eq!(next(&learner, &[1, 2], &rows, &seen), Step::Nothing);
-        // Its disk is full.
+        // Node 3's disk is full.
         let mut full = seen.clone();
         full.get_mut(&NodeId(3)).unwrap().writes = false;
         let step = next(&learner, &[1, 2], &rows, &full);
         assert_eq!(step, Step::Change(gone.clone()));
-        // One that is given up is not waited for, as when its addition was taken back.
+        // A node marked as lost, for example after a cancelled addition, is not waited for.
         rows.nodes.get_mut(&NodeId(3)).unwrap().is_lost = true;
         assert_eq!(next(&learner, &[1, 2], &rows, &seen), Step::Change(gone));
     }
@@ -239,7 +244,7 @@ mod tests {
         assert_eq!(next(&joint, &[2, 3, 4], &rows, &seen), Step::HandOver);
     }
 
-    /// A node that was alone moves to another machine.
+    /// A single-node cluster moves to another machine.
     #[test]
     fn the_only_voter_is_replaced_by_one_that_votes_beside_it_first() {
         let mut rows = rows_of(2);
@@ -272,7 +277,7 @@ mod tests {
         for away in [Seen::default(), Seen { writes: false, ..heard() }, Seen { is_close: false, ..heard() }] {
             seen.insert(NodeId(2), away);
             let step = next(&all, &[1, 2], &rows, &seen);
-            assert_eq!(step, Step::Wait("node2 to be online with all of the data".into()));
+            assert_eq!(step, Step::Wait("node2 to be online and caught up".into()));
         }
     }
 }

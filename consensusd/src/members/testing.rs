@@ -24,7 +24,7 @@ pub fn formed() -> InitialCluster {
     InitialCluster { cluster: RandomId(1), members: (1..=3).map(member).collect() }
 }
 
-/// A cluster of so many members, at the highest level.
+/// Returns the metadata of a cluster with `nodes` members at the highest format level.
 pub fn rows_of(nodes: usize) -> Rows {
     let mut rows = Rows::of(&formed());
     rows.nodes.clear();
@@ -37,7 +37,7 @@ pub fn rows_of(nodes: usize) -> Rows {
     rows
 }
 
-/// A sound node with all data.
+/// Returns the observation of a healthy, caught-up node.
 pub fn heard() -> Seen {
     Seen {
         silence_ms: Some(10),
@@ -55,20 +55,20 @@ pub fn heard() -> Seen {
     }
 }
 
-/// All of these nodes are sound.
+/// Returns observations in which all nodes are healthy.
 pub fn seen_of(rows: &Rows) -> AllSeen {
     rows.nodes.keys().map(|id| (*id, heard())).collect()
 }
 
-/// Applies a transaction to a map of rows, and returns whether its comparisons held.
+/// Applies a transaction to a map of records, and returns whether its comparisons held.
 ///
 /// # Panics
-/// It compares anything but a value or the absence of a key.
+/// Panics if the transaction compares anything other than a value or the absence of a key.
 pub fn carry_out(map: &mut BTreeMap<Bytes, Bytes>, txn: Txn) -> bool {
     let holds = |compare: &Compare| match &compare.target {
         CompareTarget::Value(value) => map.get(&compare.key) == Some(value),
         CompareTarget::Version(0) => !map.contains_key(&compare.key),
-        other => panic!("the model does not know {other:?}"),
+        other => panic!("the model does not support {other:?}"),
     };
     let succeeded = txn.compare.iter().all(holds);
     for op in if succeeded { txn.success } else { txn.failure } {

@@ -1,16 +1,17 @@
-//! Which nodes are to vote: an odd number, seven at most, so that none of them is needed only for itself. Two nodes are two voters, since an
-//! acknowledged write has to lie on two disks. The other members are learners, which take the place of voters that are dead.
+//! Selects the voters: at most seven, and an odd number, because an extra voter adds no fault tolerance. A two-node
+//! cluster has two voters, since an acknowledged write must be on two disks. The other members are learners, which
+//! replace failed voters.
 
 use super::{AllSeen, NodeRow, NodeState, Rows, Seen};
 use mareedb_ipc::wire::NodeId;
 use std::collections::BTreeSet;
 
-/// More voters make writes slower, and three of seven may fail.
+/// Maximum number of voters. Seven tolerate three failures, and more would slow down writes.
 const VOTERS_MAX: usize = 7;
-/// A voter that cannot acknowledge anything for longer gives its vote to a learner, if there is one that has the data. Nothing is copied for that.
+/// How long a voter may be unable to acknowledge entries before a caught-up learner replaces it. No data is copied.
 const AWAY_MS: u64 = 30_000;
 
-/// The number of voters among so many nodes that could vote.
+/// Returns the number of voters for `nodes` eligible nodes.
 pub fn voter_count(nodes: usize) -> usize {
     match nodes.min(VOTERS_MAX) {
         2 => 2,
@@ -18,13 +19,13 @@ pub fn voter_count(nodes: usize) -> usize {
     }
 }
 
-/// How much a node is wanted as a voter: less is better.
+/// A node's priority as a voter. Lower is better.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Rank {
     Votes,
-    /// It has the data.
+    /// A learner that is caught up.
     Learner,
-    /// It votes, and is away.
+    /// A voter that is unavailable.
     Away,
 }
 
@@ -36,7 +37,7 @@ fn rank(votes: bool, seen: &Seen) -> Option<Rank> {
     }
 }
 
-/// The nodes that could vote besides `present` once they have all of the data.
+/// Returns the nodes outside `current` that could vote once they have caught up.
 pub fn catching_up<'a>(
     present: &'a BTreeSet<NodeId>,
     rows: &'a Rows,
@@ -50,13 +51,13 @@ pub fn catching_up<'a>(
             NodeState::Joining => !row.reads_only,
             _ => row.may_vote() && !seen.could_vote(),
         };
-        // Its copy outlasts a slow disk and a restart.
+        // Catching up continues across a disk stall or a restart.
         !present.contains(id) && seen.unable_ms < AWAY_MS && lacks_data
     };
     rows.there().filter(catches_up).map(|(_, row)| row)
 }
 
-/// The nodes that are to vote, if `present` vote now and `me` leads.
+/// Returns the desired voters, given the `current` voters and the leader `me`.
 pub fn wanted(present: &BTreeSet<NodeId>, me: NodeId, rows: &Rows, seen: &AllSeen) -> BTreeSet<NodeId> {
     let all_seen = seen;
     let nothing = Seen::default();
@@ -64,13 +65,13 @@ pub fn wanted(present: &BTreeSet<NodeId>, me: NodeId, rows: &Rows, seen: &AllSee
     let able = rows.there().filter(|(_, row)| row.may_vote());
     let ranked = able.clone().filter_map(|(id, _)| {
         let rank = rank(present.contains(id), seen(id))?;
-        // Of too many voters those stay that could commit a write now.
+        // If there are too many voters, keep those that could commit a write now.
         Some((rank, !seen(id).could_vote(), *id != me, *id))
     });
     let mut ranked: Vec<_> = ranked.collect();
     ranked.sort_unstable();
     let count = voter_count(ranked.len());
-    // A voter that leaves stays until the node that takes its place has the data.
+    // A leaving voter stays until its replacement has caught up.
     let leaves = |id: &NodeId| {
         let row = rows.nodes.get(id);
         row.is_some_and(|row| row.state == NodeState::Leaving && !row.is_lost)
@@ -80,7 +81,7 @@ pub fn wanted(present: &BTreeSet<NodeId>, me: NodeId, rows: &Rows, seen: &AllSee
         return present.clone();
     }
     let next: BTreeSet<NodeId> = ranked.into_iter().take(count).map(|(.., id)| id).collect();
-    // Nor does one that is there leave fewer behind, while the node that was to take its place is away.
+    // A healthy leaving voter also stays while its replacement is offline, so that the voter set does not shrink.
     let mut successors = able.filter(|(id, _)| !next.contains(id));
     let is_early = successors.any(|(_, row)| {
         row.replaces.is_some_and(|old| present.contains(&old) && leaves(&old) && seen(&old).could_vote())
@@ -134,7 +135,7 @@ mod tests {
         assert_eq!(found(&rows), ids(&[1, 2]));
         let late = |rows: &Rows| catching_up(&ids(&[1, 2]), rows, &seen).count();
         assert_eq!(late(&rows), 1);
-        // Its disk is slow for a moment, or it restarts.
+        // Node 3's disk stalls briefly, or the node restarts.
         let mut stalls = seen.clone();
         for unable_ms in [0, AWAY_MS - 1, AWAY_MS] {
             let away = Seen { unable_ms, ..Seen::default() };
@@ -146,7 +147,7 @@ mod tests {
         assert_eq!(late(&rows), 0);
         assert_eq!(found(&rows), ids(&[1, 3]));
         rows.nodes.get_mut(&NodeId(3)).unwrap().reads_only = true;
-        assert_eq!(found(&rows), ids(&[1]), "it will never vote");
+        assert_eq!(found(&rows), ids(&[1]), "node 3 is read-only");
     }
 
     /// Otherwise acknowledged writes would be on one disk until the new node is back.
@@ -165,7 +166,7 @@ mod tests {
         }
         rows.nodes.get_mut(&NodeId(3)).unwrap().state = NodeState::Leaving;
         let found = wanted(&present, NodeId(1), &rows, &seen);
-        assert_eq!(found, ids(&[1]), "somebody has given the new one up");
+        assert_eq!(found, ids(&[1]), "the replacement was cancelled");
     }
 
     #[test]
@@ -189,10 +190,10 @@ mod tests {
         seen.insert(NodeId(2), away(AWAY_MS));
         let replaced = ids(&[1, 3, 4]);
         assert_eq!(wanted(&present, NodeId(1), &rows, &seen), replaced);
-        // It comes back, and stays a learner.
+        // Node 2 comes back and remains a learner.
         seen.insert(NodeId(2), heard());
         assert_eq!(wanted(&replaced, NodeId(1), &rows, &seen), replaced);
-        // Nobody can take the place.
+        // No learner can replace node 2.
         seen.insert(NodeId(2), away(AWAY_MS));
         seen.insert(NodeId(4), Seen { is_close: false, ..heard() });
         assert_eq!(wanted(&present, NodeId(1), &rows, &seen), present);
@@ -207,10 +208,10 @@ mod tests {
         let find = |rows: &Rows, seen: &AllSeen| wanted(&present, NodeId(1), rows, seen);
         assert_eq!(find(&rows, &seen), ids(&[1, 2, 4]));
         seen.get_mut(&NodeId(4)).unwrap().is_close = false;
-        assert_eq!(find(&rows, &seen), present, "node 4 gets the data first");
+        assert_eq!(find(&rows, &seen), present, "node 4 must catch up first");
         rows.nodes.get_mut(&NodeId(3)).unwrap().is_lost = true;
-        assert_eq!(find(&rows, &seen), ids(&[1, 2]), "it is gone for good");
-        // The leader itself goes like any other.
+        assert_eq!(find(&rows, &seen), ids(&[1, 2]), "node 3 is permanently lost");
+        // The leader is replaced like any other voter.
         rows.nodes.get_mut(&NodeId(3)).unwrap().state = NodeState::Member;
         rows.nodes.get_mut(&NodeId(1)).unwrap().state = NodeState::Leaving;
         seen.get_mut(&NodeId(4)).unwrap().is_close = true;
@@ -218,7 +219,7 @@ mod tests {
     }
 
     proptest! {
-        /// Whoever is wanted can vote or votes already, and what is wanted does not change once it is there.
+        /// Every desired voter is already a voter or could vote, and the desired set is a fixed point.
         #[test]
         fn what_is_wanted_is_stable(states in proptest::collection::vec((0u8..3, 0u64..60_000, any::<bool>(), any::<bool>()), 1..9),
             votes: u16) {

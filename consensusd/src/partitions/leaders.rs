@@ -1,4 +1,4 @@
-//! What the nodes have reported of the partitions that they lead.
+//! Tracks the nodes' reports on the partitions that they lead.
 
 use super::Reports;
 use crate::messages::partition_report::{Leads, Report};
@@ -7,23 +7,25 @@ use mareedb_ipc::wire::partition::PartitionSettings;
 use mareedb_ipc::wire::{GroupId, NodeId};
 use std::collections::BTreeMap;
 
-/// The last reports, this node's own among them. Times are milliseconds of one monotonic clock.
+/// The latest report of each node, including this one. Times are milliseconds on one monotonic clock.
 #[derive(Default)]
 pub struct Leaders {
     groups: BTreeMap<GroupId, Led>,
-    /// Without its partitions, and when it came; `None`: the node has ended since.
+    /// Each node's last message, without its partitions, and its arrival time. The time is `None` if the node has gone
+    /// down since.
     nodes: BTreeMap<NodeId, (Leads, Option<u64>)>,
 }
 
 struct Led {
     node: NodeId,
     report: Report,
-    /// Whether that node's last message had it.
+    /// Whether the node's last message included this partition.
     is_current: bool,
 }
 
 impl Leaders {
-    /// Takes a node's message. Returns whether it is back, leads other partitions than before, or their members or splits have changed.
+    /// Records a node's message. Returns whether the node is back online, leads different partitions, or reports a
+    /// change in their membership or splits.
     pub fn take(&mut self, node: NodeId, mut leads: Leads, now: u64) -> bool {
         let mut has_news = !self.is_heard(node, now, OFFLINE_MS)
             || self.nodes.get(&node).is_some_and(|(last, _)| last.run != leads.run);
@@ -48,19 +50,19 @@ impl Leaders {
         has_news
     }
 
-    /// A node refuses connections: it leads nothing.
+    /// Records that a node refuses connections and therefore leads no partition.
     pub fn node_ended(&mut self, node: NodeId) {
         if let Some((_, at)) = self.nodes.get_mut(&node) {
             *at = None;
         }
     }
 
-    /// Whether a node's last message has come within so many milliseconds.
+    /// Whether a node's last message arrived within `within_ms`.
     pub fn is_heard(&self, node: NodeId, now: u64, within_ms: u64) -> bool {
         self.nodes.get(&node).and_then(|(_, at)| *at).is_some_and(|at| now.saturating_sub(at) < within_ms)
     }
 
-    /// A partition's leader with its report, if that has come within so many milliseconds.
+    /// Returns a partition's leader and its report, if the report arrived within `within_ms`.
     pub fn current(&self, group: GroupId, now: u64, within_ms: u64) -> Option<(NodeId, &Report)> {
         let led = self.groups.get(&group)?;
         (led.is_current && self.is_heard(led.node, now, within_ms)).then_some((led.node, &led.report))
@@ -76,7 +78,7 @@ impl Leaders {
         Some(&self.groups.get(&group)?.report)
     }
 
-    /// What a node's file said when it was last heard.
+    /// Returns the partition settings that a node last reported.
     pub fn settings(&self, node: NodeId) -> Option<PartitionSettings> {
         Some(self.nodes.get(&node)?.0.settings)
     }

@@ -1,7 +1,8 @@
-//! Partitions: what their rows want, and the steps that lead there (ADR 46, 47).
+//! Partitions: their desired state in the metadata, and the steps that reach it (ADR 46, 47).
 //!
-//! A row names a partition's first key, its replicas and its preferred leader. Leaders report what is so. The coordinator changes rows by [`plan`] and
-//! [`requests`], and tells leaders each change of members ([`steps`]). Everything here is a function of what is known; [`crate::host`] carries it out.
+//! A partition record holds the first key, the replicas and the preferred leader. Leaders report the actual state. The
+//! coordinator updates the records through [`plan`] and [`requests`], and sends each membership change to the leader
+//! ([`steps`]). This module performs no I/O; [`crate::host`] executes its decisions.
 
 pub mod leaders;
 pub mod plan;

@@ -1,7 +1,9 @@
-//! The planner: on which nodes each partition is to be, and which one is to lead it. A pure function of rows, reports and what is seen of the nodes.
+//! The planner, which chooses the nodes and the leader of each partition. It is a pure function of the metadata, the
+//! leaders' reports and the observed state of the nodes.
 //!
-//! It heals first, then takes away what is too much, then balances. It comes to rest, since each move for balance lowers the sum of the squared loads.
-//! It only says what is wanted: [`super::steps`] keeps a replica in its group until its successor has the data.
+//! The planner first restores missing replicas, then removes surplus ones, and then balances the load. It converges
+//! because every balancing move lowers the sum of the squared loads. It only sets the desired state: [`super::steps`]
+//! keeps a replica in its group until its replacement has caught up.
 
 use super::Reports;
 use super::steps::is_sound;
@@ -11,30 +13,30 @@ use crate::messages::partition_report::Report;
 use mareedb_ipc::wire::{GroupId, NodeId};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Partitions that are copied at once, in the whole cluster.
+/// Maximum number of partitions being copied concurrently across the cluster.
 pub const COPIES_MAX: usize = 4;
-/// What a replica weighs besides its bytes, so that empty partitions are spread, too.
+/// Fixed weight added to each replica's size, so that empty partitions are spread too.
 pub const BASE_BYTES: u64 = 1 << 20;
-/// A copy to a node that is away for so long is given up.
+/// How long a node may be unavailable before a copy to it is abandoned.
 const ARRIVAL_MS: u64 = 30_000;
-/// A node gets leadership from another one when it has been fit for so long.
+/// How long a node must have been fit to lead before leadership is moved to it.
 const STABLE_MS: u64 = 3_000;
 
-/// What the planner knows.
+/// The planner's input.
 pub struct Known<'a> {
-    /// What is wanted so far.
+    /// The current desired state.
     pub rows: &'a Rows,
-    /// What is so.
+    /// The actual state, as the leaders report it.
     pub reports: &'a Reports<'a>,
-    /// The nodes.
+    /// The observed state of the nodes.
     pub seen: &'a AllSeen,
-    /// The nodes that are to vote where each node has each partition.
+    /// The desired voters when every node hosts every partition.
     pub voters: &'a BTreeSet<NodeId>,
     /// `cluster.heal_after_ms`
     pub heal_after_ms: u64,
 }
 
-/// The next rows; `None`: they are as they should be.
+/// Returns the updated metadata, or `None` if no change is needed.
 pub fn next(known: &Known<'_>) -> Option<Rows> {
     let mut planner = Planner::new(known);
     match known.rows.placement.spread {
@@ -48,9 +50,10 @@ pub fn next(known: &Known<'_>) -> Option<Rows> {
 struct Planner<'a> {
     known: &'a Known<'a>,
     rows: Rows,
-    /// The partitions whose replicas may change: they have a leader, and take no part in a split. Those with the fewest sound voters come first.
+    /// The partitions whose replicas may change, because they have a leader and are not involved in a split. Those with
+    /// the fewest healthy voters come first.
     open: Vec<(GroupId, &'a Report)>,
-    /// What each node is to hold.
+    /// The total weight assigned to each node.
     loads: BTreeMap<NodeId, u64>,
     /// Partitions that are being copied.
     copying: BTreeSet<GroupId>,
@@ -102,30 +105,30 @@ impl<'a> Planner<'a> {
         Some((row, self.known.seen.get(&node)?))
     }
 
-    /// Whether a node is online, with a disk that writes.
+    /// Whether a node is online with a working disk.
     fn is_well(&self, node: NodeId) -> bool {
         self.node(node).is_some_and(|(_, seen)| seen.is_heard() && seen.writes)
     }
 
-    /// Whether a node is gone for good.
+    /// Whether a node is permanently lost.
     fn is_lost(&self, node: NodeId) -> bool {
         self.node(node).is_none_or(|(row, _)| row.is_lost)
     }
 
-    /// Whether a node may keep its voters, if it has not been away for so long.
+    /// Whether a node may keep its voters, tolerating an outage shorter than `offline_ms`.
     fn keeps(&self, node: NodeId, away_ms: u64) -> bool {
         let is_drained = |seen: &Seen| seen.is_heard() && seen.report.as_ref().is_some_and(|report| report.is_draining);
         self.node(node).is_some_and(|(row, seen)| row.may_vote() && !is_drained(seen) && seen.unable_ms < away_ms)
     }
 
-    /// Whether a node can take a voter of this partition now.
+    /// Whether a node can accept a voter of this partition now.
     fn takes(&self, node: NodeId, group: GroupId) -> bool {
         let free = self.node(node).and_then(|(_, seen)| seen.report.as_ref()).map_or(0, |report| report.free_bytes);
         let has_room = free == 0 || free / 2 >= self.weight(group) || self.row(group).on(node).is_some();
         self.keeps(node, u64::MAX) && self.is_well(node) && has_room && self.row(group).role(node) != Some(Role::Voter)
     }
 
-    /// Whether an operator wants this node to lead the partition. Its replica is then not moved for balance.
+    /// Whether an operator has pinned the partition's leader to this node. Balancing does not move that replica.
     fn is_pinned_leader(&self, group: GroupId, node: NodeId) -> bool {
         self.row(group).is_leader_pinned && self.row(group).leader == Some(node)
     }
@@ -152,7 +155,8 @@ impl<'a> Planner<'a> {
         self.row(group).with_role(role).map(|replica| replica.node).collect()
     }
 
-    /// Gives a node a learner of a partition if it has no replica that stays, and a copy can be made.
+    /// Assigns a learner to a node that has no replica or only a leaving one. A new replica is added only if it can be
+    /// copied now.
     fn add_learner(&mut self, group: GroupId, node: NodeId) {
         match self.row(group).role(node) {
             None if !self.may_copy(group) || !self.is_well(node) => {}
@@ -161,7 +165,7 @@ impl<'a> Planner<'a> {
         }
     }
 
-    /// Each node has each partition, and the same ones vote as in the meta group.
+    /// Places every partition on every node, with the same voters as the meta group.
     fn place_everywhere(&mut self) {
         let (known, voters) = (self.known, self.known.voters);
         let staying: Vec<NodeId> =
@@ -170,7 +174,7 @@ impl<'a> Planner<'a> {
             for node in &staying {
                 self.add_learner(group, *node);
             }
-            // Else the voters would be fewer for a while.
+            // Change the voters only once all of them have a replica. Otherwise the voter set would shrink temporarily.
             let has_all = !voters.is_empty() && voters.iter().all(|node| self.row(group).on(*node).is_some());
             for replica in self.row(group).replicas.clone() {
                 let role = match replica.node {
@@ -184,7 +188,7 @@ impl<'a> Planner<'a> {
         }
     }
 
-    /// Each partition has `factor` voters, and a learner on each node that is only read from.
+    /// Gives each partition `factor` voters, plus a learner on every read-only node.
     fn spread(&mut self, factor: usize) {
         let rows = self.known.rows;
         let members: Vec<NodeId> = rows.there().filter(|(_, row)| row.may_vote()).map(|(id, _)| *id).collect();
@@ -197,7 +201,7 @@ impl<'a> Planner<'a> {
         for (group, report) in self.open.clone() {
             self.heal(group, report, &members, count);
         }
-        // Where all have a replica, the choice of those that stay is most of the balance.
+        // When every node has a replica, choosing which ones to keep does most of the balancing.
         let mut heaviest = self.open.clone();
         heaviest.sort_by_key(|(_, report)| std::cmp::Reverse(report.bytes));
         for (group, report) in heaviest {
@@ -219,8 +223,8 @@ impl<'a> Planner<'a> {
         }
     }
 
-    /// The nodes whose load is not known now. A partition without a leader reports no size, and both halves of a split
-    /// report that of the whole until they are swept.
+    /// Returns the nodes whose load is currently unknown. A partition without a leader reports no size, and both halves
+    /// of a split report the combined size until they are swept.
     fn unmeasured_nodes(&self) -> BTreeSet<NodeId> {
         let has_size = |group: GroupId| self.report(group).is_some_and(|it| !it.is_splitting && !it.is_sweeping);
         let unknown = self.rows.partitions.iter().filter(|(group, _)| !has_size(**group));
@@ -251,7 +255,7 @@ impl<'a> Planner<'a> {
             };
             self.set_role(group, node, Role::Voter);
         }
-        // Nobody can take their place now: so those that vote go on, also on a node that is to leave.
+        // No replacement is available, so the current voters keep voting, even on a leaving node.
         for replica in self.row(group).replicas.clone() {
             let lacks = self.row(group).with_role(Role::Voter).count() < count;
             if lacks && replica.role == Role::Leaving && report.votes(replica.id) && !self.is_lost(replica.node) {
@@ -260,7 +264,8 @@ impl<'a> Planner<'a> {
         }
     }
 
-    /// Lets voters beyond `count` leave: those whose node may not keep them, then those that are not sound, then those of the fullest node.
+    /// Marks surplus voters as leaving: first those whose node may not keep them, then unhealthy ones, then those on
+    /// the most loaded node.
     fn trim(&mut self, group: GroupId, report: &Report, count: usize) {
         while self.row(group).with_role(Role::Voter).count() > count.max(1) {
             let worst = self.row(group).with_role(Role::Voter).max_by_key(|it| {
@@ -275,7 +280,7 @@ impl<'a> Planner<'a> {
         }
     }
 
-    /// A move that lowers the difference between a full node and an empty one: partition, from, to.
+    /// Returns a move `(partition, from, to)` that narrows the gap between an overloaded and an underloaded node.
     fn next_move(&self, members: &[NodeId]) -> Option<(GroupId, NodeId, NodeId)> {
         let mut nodes: Vec<NodeId> =
             members.iter().copied().filter(|node| self.keeps(*node, u64::MAX) && self.is_well(*node)).collect();
@@ -293,7 +298,7 @@ impl<'a> Planner<'a> {
                 if gap <= mean / 10 {
                     break;
                 }
-                // With a margin, so that a partition that grows a little does not move back.
+                // Leave a margin, so that a partition that grows slightly does not move back.
                 let gains = |group: GroupId| self.weight(group) <= gap / 3 * 2;
                 let held = self.open.iter().filter(|(group, _)| {
                     self.row(*group).role(from) == Some(Role::Voter)
@@ -301,7 +306,7 @@ impl<'a> Planner<'a> {
                         && gains(*group)
                         && self.takes(to, *group)
                 });
-                // One of the usual size there: else a node is left with all the small ones, and has to lead them.
+                // Prefer a partition of average size. Otherwise a node keeps all the small ones and has to lead them.
                 let count = self.rows.partitions.values().filter(|row| row.role(from) == Some(Role::Voter)).count();
                 let wanted = (gap / 2).min(self.load(from) / count.max(1) as u64);
                 if let Some((group, _)) =
@@ -314,7 +319,7 @@ impl<'a> Planner<'a> {
         None
     }
 
-    /// Gives each node about as many partitions to lead.
+    /// Distributes partition leadership evenly across the nodes.
     fn choose_leaders(&mut self) {
         let known = self.known;
         let fit_ms = |node: NodeId| known.seen.get(&node).and_then(|seen| seen.fit_ms);

@@ -1,4 +1,5 @@
-//! What operators ask of partitions: each request is refused with the reason before anything changes, or changes the rows in one transaction.
+//! Validates operators' partition requests. A request is either rejected with a reason before anything changes, or
+//! updates the metadata in one transaction.
 
 use super::{Reports, splits};
 use crate::members::requests::{refused, unknown};
@@ -8,21 +9,21 @@ use mareedb_ipc::wire::lasting::members::{MembersError, RefusalKind};
 use mareedb_ipc::wire::lasting::partition::{BORDER_BYTES_MAX, PARTITIONS_MAX, PartitionAction, SplitRefusal};
 use mareedb_ipc::wire::{GroupId, NodeId};
 
-/// What becomes of a request.
+/// The result of evaluating a request.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Answer {
-    /// The rows say it already.
+    /// The metadata already satisfies the request.
     Done,
-    /// These rows do.
+    /// Writing this metadata satisfies the request.
     Write(Rows),
-    /// It waits for this.
+    /// The request must wait for the described condition.
     Wait(String),
 }
 
-/// Looks at a request.
+/// Evaluates a partition request.
 ///
 /// # Errors
-/// It cannot be done.
+/// Returns an error if the request cannot be fulfilled.
 pub fn look_at(
     action: &PartitionAction,
     rows: &Rows,
@@ -40,7 +41,7 @@ pub fn look_at(
         PartitionAction::Lead { group, node: name } => {
             let (node, row) = (node(rows, name)?, row(&mut next, *group)?);
             if row.role(node) != Some(Role::Voter) {
-                return Err(refused(format!("{name} is no voter of partition {}: only voters lead", group.0), LIST));
+                return Err(refused(format!("{name} cannot lead partition {} because it is not one of its voters", group.0), LIST));
             }
             (row.leader, row.is_leader_pinned) = (Some(node), true);
         }
@@ -52,7 +53,7 @@ pub fn look_at(
     Ok(if next == *rows { Answer::Done } else { Answer::Write(next) })
 }
 
-const LIST: &str = "maree-db-cli partition list shows the partitions with their nodes.";
+const LIST: &str = "List the partitions and their nodes with maree-db-cli partition list.";
 
 fn node(rows: &Rows, name: &str) -> Result<NodeId, MembersError> {
     Ok(rows.named(name).ok_or_else(|| unknown(name))?.0)
@@ -69,14 +70,14 @@ fn split(rows: &Rows, reports: &Reports<'_>, at: &Bytes) -> Result<Answer, Membe
     }
     if let Some(row) = rows.partitions.values().find(|row| row.start == at) {
         return Ok(if row.is_pending {
-            Answer::Wait("the new partition to have a leader".into())
+            Answer::Wait("the new partition to elect a leader".into())
         } else {
             Answer::Done
         });
     }
     if rows.partitions.len() >= PARTITIONS_MAX {
         return Err(refused(
-            format!("the cluster has {PARTITIONS_MAX} partitions, and can have no more"),
+            format!("the cluster has reached the limit of {PARTITIONS_MAX} partitions"),
             "Let the partitions grow, or run a second cluster.",
         ));
     }
@@ -85,28 +86,28 @@ fn split(rows: &Rows, reports: &Reports<'_>, at: &Bytes) -> Result<Answer, Membe
         return Ok(Answer::Write(next));
     }
     let parent = splits::partition_of(rows, at).map_or(0, |(group, _)| group.0);
-    Ok(Answer::Wait(format!("partition {parent} to have a leader, and to end its move or split")))
+    Ok(Answer::Wait(format!("partition {parent} to have a leader and finish its current move or split")))
 }
 
-/// The error of a split at this key that its partition has refused.
+/// Builds the error for a rejected split at key `at`.
 pub fn refusal(at: &[u8], why: SplitRefusal) -> MembersError {
     match why {
         SplitRefusal::Outside => refused(
-            format!("a partition cannot begin at a key of {} bytes: 1 to {BORDER_BYTES_MAX}", at.len()),
-            "The key need not exist: take its beginning.",
+            format!("the split key has {} bytes, but must have 1 to {BORDER_BYTES_MAX}", at.len()),
+            "Use a prefix of the key. The split key does not have to exist.",
         ),
-        SplitRefusal::Restoring => refused("a restore is under way; nothing was split", "Split when it is whole."),
+        SplitRefusal::Restoring => refused("a restore is in progress; nothing was split", "Try again after the restore has finished."),
         SplitRefusal::OnExpiry => refused(
             format!(
-                "a key on one side of '{}' writes one on the other side when it ends (on_expiry, put_back); nothing was split",
+                "a key on one side of '{}' writes to a key on the other side when it expires (on_expiry, put_back); nothing was split",
                 at.escape_ascii()
             ),
-            "Choose a key that leaves both on one side, or wait until such keys have ended.",
+            "Choose a split key that keeps both keys on the same side, or wait until such keys have expired.",
         ),
     }
 }
 
-/// Returns what it has to wait for, if anything.
+/// Moves a voter between nodes in the metadata. Returns the condition to wait for if the move cannot start yet.
 fn move_replica(
     rows: &mut Rows,
     group: GroupId,
@@ -117,18 +118,18 @@ fn move_replica(
     let mut moved = row(rows, group)?.clone();
     if rows.placement.spread.is_none() {
         return Err(refused(
-            "each node has a replica of each partition, so that there is nowhere to move one",
-            "To move its leader: maree-db-cli partition move ID --leader NODE. To spread replicas, set cluster.placement = \"spread\" on all nodes: docs/partitions.md.",
+            "cannot move the replica: every node already has a replica of every partition",
+            "To move the leader, run: maree-db-cli partition move ID --leader NODE. To spread replicas, set cluster.placement = \"spread\" on all nodes; see docs/partitions.md.",
         ));
     }
     match (moved.role(from) == Some(Role::Voter), moved.role(to) == Some(Role::Voter)) {
-        // It was asked for twice.
+        // This is a retry of a move that was already accepted.
         (false, true) if moved.are_replicas_pinned => return Ok(None),
         (false, _) => {
-            return Err(refused(format!("{from_name} has no voter of partition {id}"), LIST));
+            return Err(refused(format!("{from_name} is not a voter of partition {id}"), LIST));
         }
         (true, true) => {
-            return Err(refused(format!("{to_name} has a replica of partition {id} already"), LIST));
+            return Err(refused(format!("{to_name} already has a replica of partition {id}"), LIST));
         }
         (true, false) => {}
     }
@@ -137,12 +138,12 @@ fn move_replica(
     });
     if !is_well || !rows.nodes[&to].may_vote() {
         return Err(refused(
-            format!("{to_name} takes no voters: it is offline, drained, joining, leaving or for reads only"),
-            "maree-db-cli cluster status shows the nodes.",
+            format!("{to_name} cannot become a voter: it is offline, drained, joining, leaving or read-only"),
+            "Check the node with maree-db-cli cluster status.",
         ));
     }
     if moved.with_role(Role::Leaving).next().is_some() || rows.pending_child(group).is_some() {
-        return Ok(Some(format!("partition {id} to end its move or split")));
+        return Ok(Some(format!("partition {id} to finish its current move or split")));
     }
     moved.set_role(group, to, Role::Voter, &mut rows.cluster.next_replica);
     moved.set_role(group, from, Role::Leaving, &mut rows.cluster.next_replica);

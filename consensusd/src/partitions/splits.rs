@@ -1,4 +1,4 @@
-//! The rows of splits: a pending row asks the parent's leader for one, and the reports say what has become of it.
+//! Tracks splits in the metadata. A pending record asks the parent's leader to split, and the reports show the outcome.
 
 use super::Reports;
 use crate::members::{PartitionRow, Role, RowReplica, Rows};
@@ -7,19 +7,20 @@ use mareedb_ipc::wire::lasting::partition::{PARTITIONS_MAX, SplitRefusal};
 use mareedb_ipc::wire::partition::PartitionState;
 use mareedb_ipc::wire::{GroupId, NodeId, ReplicaId};
 
-/// The partition that has a key, of those that are not pending.
+/// Returns the partition that contains `key`, ignoring pending partitions.
 pub fn partition_of<'a>(rows: &'a Rows, key: &[u8]) -> Option<(GroupId, &'a PartitionRow)> {
     let before = rows.partitions.iter().filter(|(_, row)| !row.is_pending && row.start[..] <= *key);
     before.max_by_key(|(_, row)| &row.start).map(|(group, row)| (*group, row))
 }
 
-/// Adds the pending row of a split, on the nodes of the partition that has the key. `false`: that one has no sound majority, or is being split or moved.
+/// Adds the pending record for a split at `at`, on the same nodes as the parent. Returns `false` if the parent has no
+/// healthy majority, or is being split or moved.
 pub fn begin(rows: &mut Rows, reports: &Reports<'_>, at: &Bytes) -> bool {
     let Some((parent, row)) = partition_of(rows, at) else {
         return false;
     };
     let is_ready = reports.get(&parent).is_some_and(|(_, report)| {
-        // A replica in quarantine acknowledges writes, and cannot cut: the parent would wait for its child for ever.
+        // A quarantined replica acknowledges writes but cannot clone, so the parent would wait forever for its child.
         let voters = row.with_role(Role::Voter);
         let can_cut = voters.clone().filter(|it| report.is_close(it.id)).count() > voters.count() / 2;
         row.is_met(report) && !report.is_splitting && can_cut
@@ -39,8 +40,8 @@ pub fn begin(rows: &mut Rows, reports: &Reports<'_>, at: &Bytes) -> bool {
     true
 }
 
-/// Ends the splits whose child has a leader, or that were refused. Returns the latter, each with its parent and its key. Both are for good, so that
-/// an old report misleads nobody.
+/// Finishes the splits that were rejected or whose child has a leader. Returns the rejected ones, each with its parent
+/// and key. Both outcomes are final, so a stale report does no harm.
 pub fn end(rows: &mut Rows, reports: &Reports<'_>) -> Vec<(GroupId, Bytes, SplitRefusal)> {
     let mut refused = Vec::new();
     rows.partitions.retain(|group, row| {
@@ -60,7 +61,8 @@ pub fn end(rows: &mut Rows, reports: &Reports<'_>) -> Vec<(GroupId, Bytes, Split
     refused
 }
 
-/// REC-3: makes the rows those of the partitions that the survivor of a lost majority has. Its meta group may be older or newer than they are.
+/// REC-3: replaces the partition records with the partitions held by the survivor of a lost majority. Its meta group
+/// may be older or newer than those partitions.
 pub fn keep_only(rows: &mut Rows, me: NodeId, own: &[(&PartitionState, ReplicaId)]) {
     rows.partitions.clear();
     for (state, id) in own {
@@ -74,7 +76,7 @@ pub fn keep_only(rows: &mut Rows, me: NodeId, own: &[(&PartitionState, ReplicaId
             },
         );
         let newest = state.last_split.map_or(state.group, |(child, _)| child);
-        let number = u32::try_from(id.0 & u64::from(u32::MAX)).expect("32 bits");
+        let number = u32::try_from(id.0 & u64::from(u32::MAX)).expect("the value is masked to 32 bits");
         rows.cluster.next_group = rows.cluster.next_group.max(newest.0 + 1);
         rows.cluster.next_replica = rows.cluster.next_replica.max(number + 1);
     }

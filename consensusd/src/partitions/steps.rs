@@ -1,4 +1,5 @@
-//! The next step of a partition's membership towards what its row wants. Each is one entry, on condition that the membership is still the reported one.
+//! Computes the next step that moves a partition's membership towards its record. Each step is one log entry,
+//! conditional on the membership still being the reported one.
 
 use crate::members::{AllSeen, PartitionRow, Role, Rows};
 use crate::messages::partition_report::Report;
@@ -7,20 +8,21 @@ use mareedb_ipc::wire::{NodeId, ReplicaId};
 use mareedb_ipc::world::{Failpoint, failpoint};
 use std::collections::BTreeSet;
 
-/// What the coordinator does next for a partition.
+/// The coordinator's next action for a partition.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Step {
-    /// All is as wanted.
+    /// The membership matches the record.
     Nothing,
-    /// It has the leader log these members.
+    /// Ask the leader to commit this membership.
     Change(Membership),
-    /// It has the leader confirm the reported members. PART-5: only then those that are leaving, and are not among them, go from the row.
+    /// Ask the leader to confirm the reported membership. PART-5: leaving replicas that are no longer in it are removed
+    /// from the record only after that.
     Confirm,
-    /// It waits for a replica to have the data, for nodes, or for the leader to hand over.
+    /// Wait for a replica to catch up, for nodes to come online, or for a leadership transfer.
     Wait,
 }
 
-/// The membership of these replicas.
+/// Builds a membership from the given voters and replicas.
 pub fn membership(
     rows: &Rows,
     voters: Vec<BTreeSet<ReplicaId>>,
@@ -57,7 +59,7 @@ pub fn next(rows: &Rows, row: &PartitionRow, (leader, report): (NodeId, &Report)
     let has_majority =
         |voters: &BTreeSet<ReplicaId>| sound(voters) > voters.len() / 2 || failpoint(Failpoint::VotersUnready);
     if report.voters.len() > 1 {
-        // MEM-4. A leader that is not among the new voters would lead on.
+        // MEM-4: complete the joint change, unless the leader is not a new voter, because it would keep leading.
         let ends = last.contains(&me.id) && has_majority(&last);
         return if ends { Step::Change(membership(rows, vec![last], present())) } else { Step::Wait };
     }
@@ -73,24 +75,25 @@ pub fn next(rows: &Rows, row: &PartitionRow, (leader, report): (NodeId, &Report)
     let mut wanted: BTreeSet<ReplicaId> = row.with_role(Role::Voter).map(|it| it.id).collect();
     if !wanted.contains(&me.id) {
         if wanted.is_empty() || wanted.intersection(&last).any(|id| is_sound(report, seen, *id)) {
-            // It hands over first.
+            // The leader must transfer leadership first.
             return Step::Wait;
         }
-        // Only a voter can take leadership over: the new ones vote beside it first.
+        // Only a voter can take over leadership, so the new voters first join alongside the leader.
         wanted.insert(me.id);
     }
-    // PART-7: no change leaves fewer sound voters than there are, unless all are sound then.
+    // PART-7: a change must not reduce the number of healthy voters, unless all remaining voters are healthy.
     let loses_none = sound(&wanted) >= sound(&last).min(wanted.len())
         && wanted.difference(&last).all(|id| is_sound(report, seen, *id));
     if wanted == last || !has_majority(&last) || !has_majority(&wanted) || !loses_none {
         return Step::Wait;
     }
-    // With one voter more or less, each majority of the old ones has a node in common with each of the new ones.
+    // If only one voter is added or removed, every old majority overlaps every new majority.
     let voters = if last.symmetric_difference(&wanted).count() > 1 { vec![last, wanted] } else { vec![wanted] };
     Step::Change(membership(rows, voters, present()))
 }
 
-/// Takes the replicas out of a row that have left the group, by a report that the leader has confirmed since that row was read.
+/// Removes the replicas that have left the group from a record. The leader must have confirmed `report` after the
+/// record was read.
 pub fn drop_left(row: &mut PartitionRow, report: &Report) {
     row.replicas.retain(|it| it.role != Role::Leaving || report.replica(it.id).is_some());
 }

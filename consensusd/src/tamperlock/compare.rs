@@ -1,4 +1,5 @@
-//! Compares this replica's chain with the heads that others report. Where one differs, finds the first leaf that does, and asks all for theirs.
+//! Compares the local chain with the heads that other replicas report. On a mismatch, finds the first differing leaf
+//! and requests every replica's root at that leaf.
 
 use super::vote::{self, Ballot};
 use super::{Group, Member, NoRoot, Tree, majority};
@@ -10,20 +11,22 @@ use mareedb_trust::leaf::Leaf;
 use mareedb_trust::tiles::{WIDTH, whole_tiles};
 use std::ops::Range;
 
-/// What a comparison has found.
+/// The result of a comparison.
 #[derive(Debug, Default)]
 pub struct Compared {
-    /// Replicas whose head is one of this chain.
+    /// Replicas whose head matches the local chain.
     pub equal: Vec<NodeId>,
     /// The earliest difference.
     pub mismatch: Option<Mismatch>,
 }
 
-/// Compares heads that this chain has reached. A head only leads to questions: the verdict rests on roots that are signed for it.
+/// Compares heads that the local chain has reached. A differing head only triggers queries; the verdict is based on the
+/// signed roots that they return.
 pub async fn compare(group: &Group, own: &ChainState, heads: &[(NodeId, Head)]) -> Compared {
     let mut compared = Compared::default();
     let mut earliest: Option<Range<u64>> = None;
-    // Replicas that have signed another root, and answer no question: one whose log contradicts the leader's ends again and again.
+    // Replicas that signed a different root but do not respond. A replica whose log contradicts the leader's fails
+    // repeatedly.
     let mut silent = Vec::new();
     for (node, head) in heads {
         let mine = if head.size == own.head.size {
@@ -44,12 +47,13 @@ pub async fn compare(group: &Group, own: &ChainState, heads: &[(NodeId, Head)]) 
             }
             Ok(_) => {}
             Err(why) => {
-                tracing::debug!(group = %group.id, %node, %why, "the first difference is not found");
+                tracing::debug!(group = %group.id, %node, %why, "failed to locate the first differing leaf");
                 silent.extend(reported_ballot(group, member, *head));
             }
         }
     }
-    // A replica that applies nothing more reaches no head of the others. That one of them names it is its reason to ask.
+    // A replica that has stopped applying never reaches the others' heads, so it queries a peer that reports it as
+    // divergent.
     let names_me = |member: &&Member| {
         let found = member.sound_report().and_then(|it| it.mismatch.as_ref());
         found.is_some_and(|found| found.nodes.contains(&group.me))
@@ -73,14 +77,16 @@ pub async fn compare(group: &Group, own: &ChainState, heads: &[(NodeId, Head)]) 
     compared
 }
 
-/// The verdict while the first leaf that differs is not known. It is never against `me`: a quarantine keeps its cause, so that has to name the leaf.
+/// Returns the verdict when the first differing leaf is unknown. It never outvotes `me`, because the cause of a
+/// quarantine is permanent and must identify the leaf.
 fn mismatch_somewhere(ballots: &[Ballot], majority: usize, me: NodeId, first_index: u64) -> Option<Mismatch> {
     let difference = Difference::Chain { leaf: 0, index: first_index, revision: None };
     let is_own = |it: &Mismatch| it.has_majority && it.nodes.contains(&me);
     vote::mismatch(ballots, majority, difference).filter(|it| !is_own(it))
 }
 
-/// The ballot of a replica by its newest report, with its size, if that has this head and is signed. It outvotes nobody.
+/// Returns the chain size and a ballot from a replica's latest report, if the report has `head` and a valid signature.
+/// The ballot cannot outvote other replicas.
 fn reported_ballot(group: &Group, member: &Member, head: Head) -> Option<(u64, Ballot)> {
     let signed = member.sound_report()?.head.as_ref()?;
     let is_signed = signed.head == head && group.is_signed(Tree::Chain, signed, &member.public_key);
@@ -93,8 +99,8 @@ async fn differs(group: &Group, other: &Member, size: u64) -> Result<bool, NoRoo
     Ok(group.root_of(other, size).await?.signed.head != mine.signed.head)
 }
 
-/// The first leaf below `size` in which two chains differ, by halving; a range of leaves that has it where they are pruned. `differs` compares
-/// the roots of a size. `None`: they are equal.
+/// Finds, by binary search, the first leaf below `size` at which two chains differ. If the leaves are pruned, returns a
+/// range that contains it. Returns `None` if the chains are equal. `differs` compares the roots at a given size.
 async fn first_difference<F: Future<Output = Result<bool, NoRoot>>>(
     size: u64,
     differs: impl Fn(u64) -> F,
@@ -104,7 +110,7 @@ async fn first_difference<F: Future<Output = Result<bool, NoRoot>>>(
     }
     let (mut equal, mut different) = (0, size);
     while different - equal > 1 {
-        // Ends of tiles first: their roots are never pruned.
+        // Probe tile boundaries first, because their roots are never pruned.
         let middle = equal.midpoint(different);
         let tile_end = whole_tiles(middle).max(whole_tiles(equal) + WIDTH);
         let size = if tile_end < different { tile_end } else { middle };
@@ -118,7 +124,7 @@ async fn first_difference<F: Future<Output = Result<bool, NoRoot>>>(
     Ok(Some(equal..different))
 }
 
-/// The roots of this size of all replicas that give one.
+/// Collects the root at `size` from every replica that returns one.
 pub async fn ballots(group: &Group, size: u64) -> Vec<Ballot> {
     let asked = group.members.iter().map(async |member| {
         let root = group.root_of(member, size).await.ok()?;

@@ -1,7 +1,8 @@
-//! Has the voters sign a head of the chain, for a client. Each computes the root itself, from the entries that it has applied.
+//! Collects the voters' signatures of a chain head for a client. Each voter computes the root from its own applied
+//! entries.
 //!
-//! Clients pin the keys of the cluster's voters, and a spread partition moves between the nodes. So those voters countersign what a majority of the
-//! partition's own has signed.
+//! Clients pin the keys of the cluster's voters, but a spread partition moves between nodes. The cluster's voters
+//! therefore countersign a head that a majority of the partition's voters has signed.
 
 use super::{Group, Member, ROOT_LIMIT, Tree, majority, unexpected};
 use crate::messages::tamperlock::{ChainRequest, ChainResponse};
@@ -13,18 +14,18 @@ use mareedb_ipc::wire::lasting::tamperlock::{Head, SignedHead};
 use mareedb_ipc::wire::tamperlock::{ChainError, Cosigned, Signer};
 use std::time::Duration;
 
-/// Who signs for a partition whose voters are not the cluster's.
+/// The groups that sign for a partition whose voters differ from the cluster's.
 pub struct Signatories {
-    /// The partition, with the voters that its row names: those are what the cluster's voters can check.
+    /// The partition with the voters listed in its record, which are the ones that the cluster's voters can verify.
     pub placed: Group,
     /// The meta group.
     pub meta: Group,
 }
 
-/// Collects signatures until a majority has signed, and then those that come within `patience`.
+/// Collects signatures until a majority has signed, and then waits up to `grace_period` for the rest.
 ///
 /// # Errors
-/// No majority has this root.
+/// Returns an error if no majority signs this root.
 pub async fn cosign(
     group: &Group,
     signatories: Option<&Signatories>,
@@ -45,7 +46,7 @@ pub async fn cosign(
             ChainResponse::Countersigned(signature) => {
                 let signed = SignedHead { head, signature };
                 let is_valid = group.is_signed(Tree::Chain, &signed, &member.public_key);
-                (is_valid.then_some(signed.signature)).ok_or("its signature is not valid".into())
+                (is_valid.then_some(signed.signature)).ok_or("invalid signature".into())
             }
             other => Err(unexpected(&other)),
         }
@@ -60,15 +61,16 @@ async fn own_root(group: &Group, member: Member, head: Head) -> Result<Bytes, St
     }
     match group.root_of(&member, head.size).await {
         Ok(root) if root.signed.head == head => Ok(root.signed.signature),
-        Ok(_) => Err("it has another root".to_owned()),
+        Ok(_) => Err("the replica has a different root".to_owned()),
         Err(why) => Err(why.to_string()),
     }
 }
 
-/// TL-7: this node's signature of a head that a majority of a partition's voters has signed. `partition` has the replicas and keys of this node's own rows.
+/// TL-7: countersigns a head that a majority of a partition's voters has signed. `partition` must hold the replicas and
+/// keys from this node's own metadata.
 ///
 /// # Errors
-/// Too few of them have.
+/// Returns an error if fewer than a majority of the voters have signed.
 pub fn countersign(partition: &Group, signed: &Cosigned) -> Result<Bytes, String> {
     let head = signed.head;
     let is_valid = |signature: &Bytes, key: &[u8]| {
@@ -76,7 +78,7 @@ pub fn countersign(partition: &Group, signed: &Cosigned) -> Result<Bytes, String
         partition.is_signed(Tree::Chain, &SignedHead { head, signature }, key)
     };
     if !has_majority(&partition.members, &signed.signers, is_valid) {
-        return Err("too few voters that it knows of have signed".into());
+        return Err("too few signatures from known voters".into());
     }
     Ok(partition.sign(Tree::Chain, head).signature)
 }
@@ -94,7 +96,7 @@ fn voters(group: &Group) -> impl Iterator<Item = &Member> + Clone {
     group.members.iter().filter(|member| member.is_voter)
 }
 
-/// Asks all voters of a group at once.
+/// Requests signatures from all voters of a group concurrently.
 async fn collect<F: Future<Output = Result<Bytes, String>>>(
     group: &Group,
     head: Head,
@@ -137,7 +139,7 @@ mod tests {
     use super::*;
     use mareedb_ipc::wire::NodeId;
 
-    /// TL-7. Here a signature is valid if it is the key.
+    /// TL-7. In this test, a signature is valid if it equals the key.
     #[test]
     fn only_the_replicas_and_keys_of_the_own_rows_count() {
         let key = |node: u64| Bytes::from(node.to_string());
@@ -158,9 +160,9 @@ mod tests {
             has_majority(&replicas, &signers, |signature, key| signature == key)
         };
         assert!(is_enough(&[(2, 2), (4, 4)]));
-        assert!(!is_enough(&[(1, 1), (3, 3)]), "a replica without a vote");
-        assert!(!is_enough(&[(2, 2), (2, 2)]), "one replica twice");
-        assert!(!is_enough(&[(2, 2), (5, 5)]), "a node without a replica");
-        assert!(!is_enough(&[(2, 2), (3, 2)]), "a key that the sender names");
+        assert!(!is_enough(&[(1, 1), (3, 3)]), "a learner must not count");
+        assert!(!is_enough(&[(2, 2), (2, 2)]), "a replica must not count twice");
+        assert!(!is_enough(&[(2, 2), (5, 5)]), "a node without a replica must not count");
+        assert!(!is_enough(&[(2, 2), (3, 2)]), "a key supplied by the sender must not count");
     }
 }

@@ -1,4 +1,4 @@
-//! Decides whether a replica in quarantine is rebuilt now, and from whom (TL-5).
+//! Decides whether to rebuild a quarantined replica now, and from which source (TL-5).
 
 use super::{Member, majority, signed_size};
 use crate::messages::tamperlock::ChainReport;
@@ -6,13 +6,13 @@ use mareedb_ipc::wire::NodeId;
 use mareedb_ipc::wire::lasting::tamperlock::{Difference, Quarantine, QuarantineCause, Standing};
 use mareedb_ipc::wire::tamperlock::Healing;
 
-/// A replica that goes into quarantine again within so long waits for an operator: a new copy has not cured it.
+/// A replica that is quarantined again within this time waits for an operator, because the rebuild did not fix it.
 const AGAIN_MS: u64 = 86_400_000;
 
-/// The nodes that this one may take a copy from, the best first.
+/// Returns the nodes from which this node may fetch a snapshot, best first.
 ///
 /// # Errors
-/// What it waits for.
+/// Returns the reason to wait if the rebuild cannot start.
 pub fn sources(
     members: &[Member],
     me: NodeId,
@@ -20,7 +20,7 @@ pub fn sources(
     unix_ms: u64,
 ) -> Result<Vec<NodeId>, Healing> {
     let others = members.iter().filter(|member| member.node != me);
-    // A copy that no seal has confirmed may be that of a forged state, and this one the last that was right.
+    // An unconfirmed replica may be a copy of a forged state, and the local replica may be the last correct one.
     let sound = others.clone();
     let sound = sound.filter_map(|member| Some((member, member.witness_report()?)));
     match quarantine.order.map(|order| order.from) {
@@ -34,28 +34,28 @@ pub fn sources(
         let copies = others
             .clone()
             .filter(is_copy)
-            .map(|member| format!("; {} only repeats what it has got from another node", member.name));
+            .map(|member| format!("; {} holds only an unconfirmed copy of another replica", member.name));
         let copies: String = copies.collect();
         let silent = others.filter(|member| member.is_voter && member.report.is_none());
         let silent: Vec<&str> = silent.map(|member| member.name.as_str()).collect();
         return Err(if members.is_empty() {
-            Healing::Waiting("it has not heard from the other nodes".into())
+            Healing::Waiting("the other nodes have not reported yet".into())
         } else if found + silent.len() >= needed {
             let silent = silent.join(", ");
-            Healing::Waiting(format!("{needed} sound copies have to agree, and no word comes from {silent}"))
+            Healing::Waiting(format!("{needed} healthy replicas must agree, but there is no report from {silent}"))
         } else {
             Healing::NeedsOperator(format!(
-                "no majority of the copies is known to be sound ({found}, of {needed} that have to agree){copies}"
+                "no majority of the replicas is known to be healthy ({found} healthy, {needed} required){copies}"
             ))
         });
     }
-    // Also by a report from before this quarantine was known.
+    // This includes reports that predate this quarantine.
     let is_about_others = |report: &ChainReport| {
         let mismatch = report.mismatch.as_ref();
         mismatch.is_some_and(|mismatch| !mismatch.has_majority || mismatch.nodes != [me])
     };
     if sound.clone().any(|(_, report)| is_about_others(report)) {
-        let why = "the other copies differ among themselves";
+        let why = "the other replicas differ among themselves";
         return Err(Healing::Waiting(why.into()));
     }
     let is_copying = |member: &&Member| {
@@ -63,7 +63,7 @@ pub fn sources(
         matches!(healing, Some(Healing::Copying { .. }))
     };
     if let Some(first) = others.clone().find(is_copying) {
-        let why = format!("{} is rebuilt first", first.name);
+        let why = format!("{} is being rebuilt first", first.name);
         return Err(Healing::Waiting(why));
     }
     let mut sound: Vec<_> = sound.collect();
@@ -71,10 +71,11 @@ pub fn sources(
     Ok(sound.iter().map(|(member, _)| member.node).collect())
 }
 
-/// In BFT mode, where others' reports may be lies and a snapshot proves itself: whether this replica is replaced now.
+/// Checks whether the local replica may be replaced now in BFT mode, where reports may be false and snapshots carry
+/// their own proof.
 ///
 /// # Errors
-/// Why it waits for an operator.
+/// Returns the reason if an operator must decide.
 pub fn check_among_validators(
     members: &[Member],
     (standing, quarantine): (&Standing, &Quarantine),
@@ -96,19 +97,20 @@ pub fn check_among_validators(
 
 fn ordered(members: &[Member], from: NodeId) -> Result<Vec<NodeId>, Healing> {
     let Some(source) = members.iter().find(|member| member.node == from) else {
-        let why = "the node that it was to be rebuilt from has no copy any more";
+        let why = "the chosen source node no longer has a replica";
         return Err(Healing::NeedsOperator(why.into()));
     };
     let why = match &source.report {
         Some(report) if report.is_sound() => return Ok(vec![from]),
-        Some(_) => "is in quarantine itself",
-        None => "does not answer",
+        Some(_) => "is also in quarantine",
+        None => "is not responding",
     };
     let name = &source.name;
-    Err(Healing::Waiting(format!("its source, {name}, {why}")))
+    Err(Healing::Waiting(format!("the source node {name} {why}")))
 }
 
-/// `faulty`: how many of the reports may be lies. So few nodes with another version cannot have outvoted this one.
+/// Checks that a rebuild may start without an operator. `faulty` is the number of reports that may be Byzantine. That
+/// many nodes with a different version cannot have outvoted this one.
 fn check_needs_no_operator<'a>(
     sound: impl Iterator<Item = &'a ChainReport>,
     faulty: usize,
@@ -119,7 +121,7 @@ fn check_needs_no_operator<'a>(
     let last = standing.rebuilt.as_ref();
     let last = last.filter(|last| last.quarantine.cause != QuarantineCause::Ordered);
     if last.is_some_and(|last| unix_ms.abs_diff(last.unix_ms) < AGAIN_MS) {
-        let why = "it was rebuilt less than a day ago, and is wrong again";
+        let why = "the replica was rebuilt less than a day ago and is in quarantine again";
         return Err(Healing::NeedsOperator(why.into()));
     }
     let equal_up_to = match quarantine.cause.difference() {
@@ -127,10 +129,10 @@ fn check_needs_no_operator<'a>(
         Some(Difference::Seal(seal)) => seal.previous,
         None => return Ok(()),
     };
-    // The majority may be the version that has the fault.
+    // The majority may be running the faulty version.
     let is_other = |it: &Standing| it.version != standing.version || it.version_since > equal_up_to;
     if is_other(standing) || sound.filter(|report| is_other(&report.standing)).count() > faulty {
-        let why = "the difference may have begun while the nodes ran different versions";
+        let why = "the replicas may have diverged while the nodes ran different versions";
         return Err(Healing::NeedsOperator(why.into()));
     }
     Ok(())
@@ -175,17 +177,17 @@ mod tests {
         change(&mut members, 3, |it| it.head = Some(signed(999, 1)));
         assert_eq!(planned(&members), "[3, 2]");
         let second = members[1].report.take();
-        assert!(planned(&members).ends_with("no word comes from node2\")"));
+        assert!(planned(&members).ends_with("no report from node2\")"));
         members[1].report = second;
         change(&mut members, 2, |it| it.standing.is_unconfirmed = true);
         assert!(planned(&members).starts_with("NeedsOperator(\"no majority"));
-        assert!(planned(&members).contains("node2 only repeats"));
+        assert!(planned(&members).contains("node2 holds only an unconfirmed copy"));
         change(&mut members, 2, |it| outvoted(it, 60));
         assert!(planned(&members).starts_with("NeedsOperator(\"no majority"));
         order(&mut members, None);
         assert!(planned(&members).starts_with("NeedsOperator(\"no majority"));
         order(&mut members, Some(2));
-        assert!(planned(&members).contains("node2, is in quarantine itself"));
+        assert!(planned(&members).contains("node2 is also in quarantine"));
         order(&mut members, Some(3));
         assert_eq!(planned(&members), "[3]");
     }
@@ -205,7 +207,7 @@ mod tests {
             let from = NodeId(2);
             it.healing = Some(Healing::Copying { from, bytes: 0 });
         });
-        assert!(planned(&members).contains("node5 is rebuilt first"));
+        assert!(planned(&members).contains("node5 is being rebuilt first"));
     }
 
     #[test]

@@ -1,11 +1,13 @@
-//! TamperLock between the nodes: replicas compare their chains and seals, sign checkpoints, and rebuild the one that differs (ADR 38).
+//! The distributed part of TamperLock: replicas compare their chains and seals, sign checkpoints, and rebuild a
+//! divergent replica (ADR 38).
 //!
-//! storaged keeps the chain. What is decided here is a function of signed roots ([`vote`]) and of the replicas' reports ([`seals`],
-//! [`healing`]); the other files ask and answer. [`crate::host`] runs them once a second.
+//! storaged stores the chain. Decisions are pure functions of signed roots ([`vote`]) and of the replicas' reports
+//! ([`seals`], [`healing`]). The other modules send and serve requests. [`crate::host`] drives them once a second.
 //!
-//! TL-2: a replica is outvoted only by a majority of the voters that has signed one other root. TL-3: a replica whose state came from another
-//! one is no witness until a seal has confirmed it. TL-5: a copy replaces a state only if a majority of witnesses has its root, or an operator has named its
-//! source.
+//! - TL-2: a replica is outvoted only if a majority of the voters has signed the same, different root.
+//! - TL-3: a replica whose state was copied from another is not a witness until a seal has confirmed it.
+//! - TL-5: a snapshot replaces a replica's state only if a majority of witnesses has its root, or an operator chose its
+//!   source.
 
 pub mod compare;
 pub mod cosign;
@@ -34,47 +36,48 @@ use mareedb_trust::checkpoint::{Checkpoint, chain_origin, seal_origin};
 use std::sync::Arc;
 use std::time::Duration;
 
-/// How long a question waits for entries that are not applied here yet.
+/// How long a query waits for entries that are not applied locally yet.
 const APPLY_WAIT: Duration = Duration::from_millis(500);
-/// Time limit of a question for a root.
+/// Timeout of a root request.
 const ROOT_LIMIT: Duration = Duration::from_millis(1_500);
 
 /// A replica of the group.
 #[derive(Clone, Debug)]
 pub struct Member {
-    /// Its node.
+    /// The node that hosts the replica.
     pub node: NodeId,
     /// The node's name.
     pub name: String,
-    /// Where this node reaches it; empty: that is not known.
+    /// The node's address, or empty if unknown.
     pub addr: String,
-    /// Whether it votes.
+    /// Whether the replica is a voter.
     pub is_voter: bool,
-    /// The node's key; empty: not known.
+    /// The node's public key, or empty if unknown.
     pub public_key: Bytes,
-    /// Its report; `None`: none has come lately.
+    /// The replica's report, if one has arrived recently.
     pub report: Option<Arc<ChainReport>>,
 }
 
 impl Member {
-    /// Its report, if it votes, serves, and is no copy that waits for a seal (TL-3).
+    /// Returns the report if the replica is a witness: a voter that is neither quarantined nor unconfirmed (TL-3).
     pub fn witness_report(&self) -> Option<&ChainReport> {
         let report = self.sound_report().filter(|_| self.is_voter);
         report.filter(|report| !report.standing.is_unconfirmed)
     }
 
-    /// Its report, if it serves.
+    /// Returns the report unless the replica is in quarantine.
     pub fn sound_report(&self) -> Option<&ChainReport> {
         self.report.as_deref().filter(|report| report.is_sound())
     }
 }
 
-/// How many voters are a majority.
+/// Returns the number of voters that form a majority.
 pub fn majority(members: &[Member]) -> usize {
     members.iter().filter(|member| member.is_voter).count() / 2 + 1
 }
 
-/// What a root is of. Signatures name it, so that one serves no other purpose.
+/// The kind of tree that a root belongs to. It is part of the signed data, so a signature cannot be reused for the
+/// other kind.
 #[derive(Clone, Copy, Debug)]
 pub enum Tree {
     /// The chain.
@@ -83,7 +86,7 @@ pub enum Tree {
     Seal,
 }
 
-/// A group as this node knows it at one moment, with the ways to storaged and to the others.
+/// A point-in-time view of a group, with handles to storaged and to the peers.
 #[derive(Clone)]
 pub struct Group {
     /// Id of the group.
@@ -94,23 +97,23 @@ pub struct Group {
     pub me: NodeId,
     /// This node's key.
     pub key: Arc<SigningKey>,
-    /// All replicas, this node's too.
+    /// All replicas, including the local one.
     pub members: Vec<Member>,
-    /// The ids of their replicas, where those do not follow from the nodes.
+    /// The replica ids that cannot be derived from the node ids.
     pub replicas: std::collections::BTreeMap<NodeId, mareedb_ipc::wire::ReplicaId>,
-    /// How many of them may lie; 0 in Raft mode.
+    /// The number of Byzantine members tolerated, which is 0 in Raft mode.
     pub liars: usize,
-    /// The log lane.
+    /// The log channel to storaged.
     pub link: Arc<LogLink>,
     /// RPC to peers.
     pub rpc: Arc<PeerRpc>,
 }
 
-/// Why a replica gives no root.
+/// The reason why a replica did not return a root.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum NoRoot {
-    /// It has pruned the leaves.
-    #[error("its leaves are pruned")]
+    /// The replica has pruned the leaves.
+    #[error("the replica has pruned the leaves")]
     Pruned,
     /// Any other reason.
     #[error("{0}")]
@@ -122,7 +125,7 @@ pub enum NoRoot {
 pub struct Root {
     /// The root.
     pub signed: SignedHead,
-    /// Whether the replica's state came from another one, and no seal has confirmed it.
+    /// Whether the replica's state was copied from another replica and no seal has confirmed it yet.
     pub is_unconfirmed: bool,
 }
 
@@ -130,9 +133,9 @@ fn signed_size(signed: &SignedHead) -> u64 {
     signed.head.size
 }
 
-/// It names the type alone: the answer may hold a part of a copy.
+/// Describes an unexpected response by its type only, because the value may contain snapshot data.
 fn unexpected<T>(_answer: &T) -> String {
-    format!("an unexpected {}", std::any::type_name::<T>())
+    format!("unexpected {}", std::any::type_name::<T>())
 }
 
 impl Group {
@@ -145,7 +148,7 @@ impl Group {
         self.members.iter().find(|member| member.node == node)
     }
 
-    /// All replicas but this node's.
+    /// Returns all replicas except the local one.
     pub fn others(&self) -> impl Iterator<Item = &Member> {
         self.members.iter().filter(|member| member.node != self.me)
     }
@@ -177,7 +180,7 @@ impl Group {
         SignedHead { head, signature }
     }
 
-    /// Whether it was signed with this key.
+    /// Whether `signed` has a valid signature by `public_key`.
     pub fn is_signed(&self, tree: Tree, signed: &SignedHead, public_key: &[u8]) -> bool {
         let checkpoint = self.checkpoint(tree, signed.head);
         checkpoint.is_signed_by(public_key, &signed.signature)
@@ -186,7 +189,7 @@ impl Group {
     /// Sends a request to storaged.
     ///
     /// # Errors
-    /// It has failed.
+    /// Returns storaged's error message if the request fails.
     pub async fn storage(&self, request: StorageRequest) -> Result<StorageAnswer, String> {
         match self.link.request(request).await {
             StorageAnswer::Failed { message } => Err(message),
@@ -194,10 +197,10 @@ impl Group {
         }
     }
 
-    /// The chain and standing of this node's replica.
+    /// Returns the chain and integrity status of the local replica.
     ///
     /// # Errors
-    /// storaged has no such replica.
+    /// Returns an error if storaged has no such replica.
     pub async fn status(&self) -> Result<ChainStatus, String> {
         let request = StorageRequest::ChainStatus {
             group: self.id,
@@ -209,7 +212,8 @@ impl Group {
         }
     }
 
-    /// Asks this node's chain. Leaves that are committed elsewhere come within a round trip: so it asks again for a moment.
+    /// Queries the local chain. Retries briefly if leaves are missing, because leaves committed elsewhere arrive within
+    /// a round trip.
     ///
     /// # Errors
     /// See [`ChainError`].
@@ -228,7 +232,7 @@ impl Group {
         }
     }
 
-    /// [`Group::query`] for a head.
+    /// Runs a [`Group::query`] that returns a head.
     ///
     /// # Errors
     /// See [`ChainError`].
@@ -239,14 +243,14 @@ impl Group {
         }
     }
 
-    /// Sends a request to another node. Parts of a copy take the bulk lane.
+    /// Sends a request to another node. Snapshot chunks use the bulk channel.
     ///
     /// # Errors
-    /// It refuses, or does not respond within `limit`.
+    /// Returns an error if the node rejects the request or does not respond within `limit`.
     pub async fn ask(&self, node: NodeId, request: ChainRequest, limit: Duration) -> Result<ChainResponse, String> {
         let addr = self.member(node).map(|member| &member.addr);
         let addr = addr.filter(|addr| !addr.is_empty());
-        let addr = addr.ok_or("its address is not known")?;
+        let addr = addr.ok_or("the node's address is unknown")?;
         let route = self.route_to(node);
         let way = way_of(&self.rpc, addr, &request);
         let call = self.rpc.call(way, addr, route, Request::Chain(request));
@@ -254,7 +258,7 @@ impl Group {
             Ok(Ok(Response::Chain(response))) => Ok(response),
             Ok(Ok(other)) => Err(unexpected(&other)),
             Ok(Err(error)) => Err(error.to_string()),
-            Err(_) => Err("it does not respond".into()),
+            Err(_) => Err("the node did not respond in time".into()),
         }
     }
 
@@ -264,15 +268,16 @@ impl Group {
             Err(ChainError::Pruned { .. }) => return Err(NoRoot::Pruned),
             head => head.map_err(|error| NoRoot::Failed(error.to_string()))?,
         };
-        // TL-3: afterwards, so that a snapshot that was installed meanwhile shows.
+        // TL-3: read the status after the head, so that it reflects a snapshot installed in between.
         let status = self.status().await.map_err(NoRoot::Failed)?;
         Ok(Root { signed: self.sign(Tree::Chain, head), is_unconfirmed: status.standing.is_unconfirmed })
     }
 
-    /// A replica's root of the first `size` leaves, with its signature verified. One in quarantine gives none.
+    /// Returns a replica's root of the first `size` leaves, after verifying its signature. A quarantined replica
+    /// returns no root.
     ///
     /// # Errors
-    /// See [`NoRoot`].
+    /// See [`RootError`].
     pub async fn root_of(&self, member: &Member, size: u64) -> Result<Root, NoRoot> {
         if member.node == self.me {
             return self.own_root(size).await;
@@ -285,12 +290,12 @@ impl Group {
                 Ok(Root { signed, is_unconfirmed })
             }
             ChainResponse::Pruned => Err(NoRoot::Pruned),
-            _ => Err(NoRoot::Failed("its signature is not valid".into())),
+            _ => Err(NoRoot::Failed("invalid signature".into())),
         }
     }
 }
 
-/// The lane of a request, and of its response.
+/// Returns the channel for a request and its response.
 pub fn way_of(rpc: &PeerRpc, addr: &str, request: &ChainRequest) -> Way {
     match request {
         ChainRequest::ReadCopy { .. } => rpc.bulk_way(addr),

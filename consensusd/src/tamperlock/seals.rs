@@ -1,4 +1,4 @@
-//! What follows from the seals that replicas report: who differs, whose copy is confirmed, and when the next seal is due.
+//! Evaluates the reported seals: which replicas diverge, which are confirmed, and when the next seal is due.
 
 use super::vote::{self, Ballot};
 use super::{Member, majority};
@@ -6,7 +6,7 @@ use mareedb_ipc::wire::NodeId;
 use mareedb_ipc::wire::lasting::tamperlock::{Difference, SealMark};
 use mareedb_ipc::wire::tamperlock::Mismatch;
 
-/// The roots of a seal that replicas which serve have reported. Their signatures were verified when they came.
+/// Returns the roots that the serving replicas reported for a seal. Their signatures were verified on receipt.
 fn ballots(members: &[Member], seal: SealMark) -> Vec<Ballot> {
     let ballot = |member: &Member| {
         let report = member.sound_report()?;
@@ -26,15 +26,15 @@ fn is_anybody_sealing(members: &[Member]) -> bool {
     reports.any(|report| report.is_sealing)
 }
 
-/// The replicas that differ at a seal. That there is no majority is said only when all have computed it.
+/// Returns the replicas that differ at a seal. A missing majority is reported only after all have finished sealing.
 pub fn mismatch(members: &[Member], seal: SealMark) -> Option<Mismatch> {
     let difference = Difference::Seal(seal);
     let found = vote::mismatch(&ballots(members, seal), majority(members), difference)?;
     (found.has_majority || !is_anybody_sealing(members)).then_some(found)
 }
 
-/// TL-3: whether a seal confirms a replica's state: a majority of witnesses has its root, or every voter has, so that no right one can be left
-/// that differs.
+/// TL-3: whether a seal confirms a replica's state. It does if a majority of witnesses has the same root, or if every
+/// voter has it, in which case no correct replica can differ.
 pub fn is_confirmed(members: &[Member], seal: SealMark, node: NodeId) -> bool {
     let ballots = ballots(members, seal);
     let root_of = |node| Some(ballots.iter().find(|ballot| ballot.node == node)?.root);
@@ -46,8 +46,9 @@ pub fn is_confirmed(members: &[Member], seal: SealMark, node: NodeId) -> bool {
         || voters.all(|voter| root_of(voter.node) == Some(own))
 }
 
-/// TL-3: whether a new replica has to wait for a seal before it votes. Otherwise two moves would leave only copies of one replica, which may be
-/// wrong. It does not wait while too few voters are there to judge it: the group needs it then.
+/// TL-3: whether a new replica must wait for a seal before it votes. Otherwise two moves could leave only copies of a
+/// single, possibly corrupt replica. The replica does not wait if too few voters are available to verify it, because
+/// the group then needs its vote.
 pub fn is_awaited(members: &[Member], node: NodeId) -> bool {
     let is_witness =
         |member: &&Member| member.sound_report().is_some_and(|it| it.head.is_some() && !it.standing.is_unconfirmed);
@@ -61,7 +62,8 @@ pub fn is_awaited(members: &[Member], node: NodeId) -> bool {
         || voters().any(is_disputed)
 }
 
-/// The age of a group's last seal, by this process's monotonic clock: the wall clock may jump, and revisions need not follow it.
+/// The age of a group's last seal. It uses the monotonic clock, because the wall clock may jump and revisions need not
+/// follow it.
 #[derive(Default)]
 pub struct SealAge {
     /// The seal's size, when it was first seen, and how old it was then.
@@ -69,7 +71,7 @@ pub struct SealAge {
 }
 
 impl SealAge {
-    /// Takes the last seal. Only of the first one that a process sees, the wall clock tells the age.
+    /// Records the latest seal. The wall clock determines the age only for the first seal that a process observes.
     pub fn see(&mut self, seal: SealMark, now: u64, unix_ms: u64) {
         let age = match self.seen {
             Some((size, ..)) if size == seal.size => return,
@@ -79,36 +81,36 @@ impl SealAge {
         self.seen = Some((seal.size, now, age));
     }
 
-    /// Whether the next one is due by time. `interval_ms` 0: never.
+    /// Whether the seal is at least `interval_ms` old. An interval of 0 disables periodic seals.
     pub fn exceeds(&self, interval_ms: u64, now: u64) -> bool {
         let age = self.seen.map(|(_, at, age)| age + now.saturating_sub(at));
         interval_ms > 0 && age >= Some(interval_ms)
     }
 }
 
-/// Why a leader proposes a seal.
+/// The reason for proposing a seal.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Due {
-    /// There is none yet, or `storage.seal_interval_ms` has passed.
+    /// There is no seal yet, or `storage.seal_interval_ms` has elapsed.
     Regular,
-    /// A replica has no root of the last one: it has a new copy, or was restarted while it computed that. Or one was outvoted since, which
-    /// is a reason to look at the others.
+    /// A replica has no root for the last seal, because it received a snapshot or restarted while sealing. Also used to
+    /// check the other replicas after one was outvoted.
     Again,
 }
 
-/// Whether a validator wants a regular seal although it reports a mismatch. A faulty validator need never go into quarantine, which would end
-/// that mismatch, and must not stop the seals of the others.
+/// Whether a validator requests a regular seal although it reports a mismatch. A faulty validator may never enter the
+/// quarantine that would resolve the mismatch, and must not block the others' seals.
 pub fn is_due_beside_outvoted(own: &Member, is_old: bool) -> bool {
     let is_of_others = |mismatch: &Mismatch| mismatch.has_majority && !mismatch.nodes.contains(&own.node);
     is_old && own.sound_report().is_some_and(|it| !it.is_sealing && it.mismatch.as_ref().is_some_and(is_of_others))
 }
 
-/// Whether a seal is due. `is_old`: the last one is older than the interval.
+/// Returns why a seal is due, if one is. `is_old` is true if the last seal is older than the interval.
 pub fn due(members: &[Member], last: Option<SealMark>, is_old: bool) -> Option<Due> {
     let Some(last) = last else {
         return Some(Due::Regular);
     };
-    // A new seal would replace the one that is under way.
+    // A new seal would replace the one in progress.
     if is_anybody_sealing(members) {
         return None;
     }
@@ -120,8 +122,8 @@ pub fn due(members: &[Member], last: Option<SealMark>, is_old: bool) -> Option<D
     let reports = members.iter().filter_map(|member| member.report.as_deref());
     let mut mismatches = reports.clone().filter_map(|it| it.mismatch.as_ref()).peekable();
     if mismatches.peek().is_some() {
-        // A new seal hides a mismatch at the last one for a while. That is worth it where one more root may make a majority, unless a replica in
-        // quarantine would take a copy meanwhile.
+        // A new seal temporarily hides a mismatch at the last one. This is acceptable if one more root could form a
+        // majority, unless a quarantined replica could fetch a snapshot in the meantime.
         let is_open = |it: &Mismatch| !it.has_majority && it.difference == Difference::Seal(last);
         let all_serve = reports.clone().all(|report| report.is_sound());
         return (is_missed && all_serve && mismatches.all(is_open)).then_some(Due::Again);
@@ -162,9 +164,9 @@ mod tests {
         change(&mut members, 4, |it| it.standing.is_unconfirmed = true);
         assert!(is_awaited(&members, new));
         members[2].report = None;
-        assert!(is_awaited(&members, new), "two witnesses judge it");
+        assert!(is_awaited(&members, new), "two witnesses can verify the replica");
         change(&mut members, 2, |it| it.standing.is_unconfirmed = true);
-        assert!(!is_awaited(&members, new), "nobody can");
+        assert!(!is_awaited(&members, new), "too few witnesses remain to verify the replica");
     }
 
     #[test]
@@ -211,7 +213,7 @@ mod tests {
         assert!(is_confirmed(&members, SEAL, NodeId(2)));
         change(&mut members, 3, |it| it.standing.is_unconfirmed = false);
         members[2].report = None;
-        assert!(!is_confirmed(&members, SEAL, NodeId(2)), "its source alone");
+        assert!(!is_confirmed(&members, SEAL, NodeId(2)), "the source alone must not confirm its copy");
         let mut members = super::super::testing::members(5);
         change(&mut members, 2, |it| it.standing.is_unconfirmed = true);
         members[4].report = None;
@@ -249,7 +251,7 @@ mod tests {
         assert_eq!(due(&members), None);
         change(&mut members, 3, |it| it.is_sealing = false);
         change(&mut members, 2, |it| it.head = Some(signed(1, 1)));
-        assert_eq!(due(&members), None, "it has not come so far");
+        assert_eq!(due(&members), None, "node 2 has not reached the seal");
         change(&mut members, 2, |it| outvoted(it, SEAL.size));
         assert_eq!(due(&members), Some(Due::Again));
     }

@@ -1,4 +1,4 @@
-//! Answers this node's gateway, and the requests of other nodes.
+//! Serves chain calls from the local gateway and chain requests from other nodes.
 
 use super::cosign::{Signatories, cosign, countersign};
 use super::{Group, Member, NoRoot, unexpected};
@@ -10,12 +10,12 @@ use mareedb_ipc::wire::tamperlock::{ChainAnswer, ChainCall, ChainError, ChainQue
 use mareedb_ipc::wire::{NodeId, Revision};
 use std::time::Duration;
 
-/// How long a checkpoint waits for the voters beyond a majority. A client that knows other members than today's needs their signatures.
+/// How long a checkpoint waits for signatures beyond a majority. A client with an outdated member list needs them.
 const ALL_SIGNATURES: Duration = Duration::from_millis(250);
-/// Time limit of an order to another node, which writes it to its disk.
+/// Timeout for forwarding an operator's order to another node, which persists it.
 const ORDER_LIMIT: Duration = Duration::from_secs(4);
 
-/// Answers a call of gatewayd.
+/// Serves a call from gatewayd.
 ///
 /// # Errors
 /// See [`ChainError`].
@@ -42,7 +42,8 @@ pub async fn call(group: &Group, signatories: Option<&Signatories>, call: ChainC
     }
 }
 
-/// The receipt is for the tree that ends with the write's leaf: the replicas that have made its quorum can sign that first.
+/// Builds a write's receipt. It covers the tree that ends at the write's leaf, which the replicas in the write's quorum
+/// can sign soonest.
 async fn receipt(
     group: &Group,
     signatories: Option<&Signatories>,
@@ -62,35 +63,36 @@ async fn receipt(
     Ok(ChainReply::Receipt(inclusion, cosigned))
 }
 
-/// Refuses a rebuild that could not end: it would only take a copy out of service.
+/// Validates an operator's order. A rebuild that cannot finish is rejected, since it would only take a replica out of
+/// service.
 fn check_order(group: &Group, node: NodeId, order: Order) -> Result<(), ChainError> {
     let invalid = |why: &str| Err(ChainError::Invalid(why.into()));
     let Some(target) = group.member(node) else {
-        return invalid("that node has no copy");
+        return invalid("that node has no replica of the group");
     };
     if group.liars > 0 && node != group.me {
-        return invalid("in BFT mode a node takes orders from its own operator alone: run this on that node");
+        return invalid("in BFT mode a node accepts this command only from its own operator: run this on that node");
     }
     if group.liars > 0 && matches!(order, Order::Rebuild(order) if order.from.is_some()) {
-        return invalid("in BFT mode no single node is believed: leave the source out");
+        return invalid("in BFT mode no single node is trusted as a source: omit the source");
     }
     let Order::Rebuild(order) = order else {
         if target.report.as_ref().is_some_and(|it| it.head.is_none()) {
-            return invalid("its files cannot be opened: it has to be rebuilt");
+            return invalid("the replica's files cannot be opened: rebuild it instead");
         }
         return Ok(());
     };
     let others = group.members.iter().filter(|member| member.node != node);
     let witnesses = others.clone().filter_map(Member::witness_report).count();
     match order.from.map(|from| others.clone().find(|it| it.node == from)) {
-        _ if group.members.len() == 1 => invalid("no other node has a copy"),
-        Some(None) => invalid("the source has to be another node that has a copy"),
-        // It may just have been released.
+        _ if group.members.len() == 1 => invalid("no other node has a replica to rebuild from"),
+        Some(None) => invalid("the source must be another node that has a replica"),
+        // The source may have just been released from quarantine.
         Some(Some(source)) if source.sound_report().is_none() => {
-            Err(ChainError::NotReady(format!("{} does not answer, or is in quarantine itself", source.name)))
+            Err(ChainError::NotReady(format!("{} is not responding or is in quarantine", source.name)))
         }
         None if witnesses < super::majority(&group.members) => {
-            invalid("no majority of the copies is sound besides this one: name the node to copy from")
+            invalid("the other healthy replicas do not form a majority: specify the node to rebuild from")
         }
         _ => Ok(()),
     }
@@ -105,10 +107,10 @@ async fn carry_out(group: &Group, order: Order) -> Result<(), String> {
     group.storage(change).await.map(drop)
 }
 
-/// Answers a request of another node.
+/// Serves a request from another node.
 ///
 /// # Errors
-/// Why it is refused.
+/// Returns the reason if the request is rejected.
 pub async fn request(group: &Group, request: ChainRequest) -> Result<ChainResponse, String> {
     let request = match request {
         ChainRequest::Root { size } => {
@@ -132,7 +134,7 @@ pub async fn request(group: &Group, request: ChainRequest) -> Result<ChainRespon
     };
     match group.storage(request).await? {
         StorageAnswer::Opened { snapshot, meta } => {
-            let chain = group.status().await?.chain.ok_or("it has no chain")?;
+            let chain = group.status().await?.chain.ok_or("the source replica has no chain")?;
             let entries = meta.last_applied.map_or(0, |last| last.index + 1);
             Ok(ChainResponse::Opened { copy: snapshot, meta, size: entries.saturating_sub(chain.first_index) })
         }

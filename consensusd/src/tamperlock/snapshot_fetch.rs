@@ -1,4 +1,5 @@
-//! Gets a copy of another replica's state for a rebuild, and checks it. The group runs on meanwhile: it votes, and stores the log.
+//! Fetches and verifies another replica's snapshot for a rebuild. Meanwhile the local replica keeps voting and storing
+//! log entries.
 
 use super::compare::ballots;
 use super::vote::Ballot;
@@ -16,22 +17,23 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
-/// Time limits of the attempts at one part: a response is lost with its connection.
+/// Timeouts of the successive attempts to read one chunk. A response is lost if its connection closes.
 const ATTEMPT_LIMITS: [Duration; 3] = [Duration::from_secs(3), Duration::from_secs(10), Duration::from_secs(30)];
-/// Pause after an attempt that has failed.
+/// Delay after a failed attempt.
 const ATTEMPT_PAUSE: Duration = Duration::from_millis(500);
-/// So long a copy waits for this replica's log: storaged drops one that is not used for twice as long.
+/// Maximum time to wait for the local log to reach the snapshot. storaged discards an unused snapshot after twice this
+/// time.
 const LOG_WAIT: Duration = Duration::from_secs(300);
-/// So long it waits for a log that does not grow.
+/// Maximum time to wait for a log that is not growing.
 const LOG_STALL: Duration = Duration::from_secs(20);
-/// Pause between two looks at the log.
+/// Interval at which the log is polled.
 const LOG_PAUSE: Duration = Duration::from_millis(20);
 
-/// A copy that is under way.
+/// A snapshot fetch in progress.
 pub struct Pull {
     /// The source.
     pub from: NodeId,
-    /// The quarantine that it is to end.
+    /// The quarantine that this fetch is meant to resolve.
     pub quarantine: Quarantine,
     /// Id of the transfer.
     pub install: RandomId,
@@ -41,7 +43,7 @@ pub struct Pull {
 }
 
 impl Pull {
-    /// Nothing is received yet.
+    /// Creates a fetch that has not started yet.
     pub fn new(from: NodeId, quarantine: Quarantine) -> Arc<Pull> {
         Arc::new(Pull {
             from,
@@ -53,39 +55,42 @@ impl Pull {
         })
     }
 
-    /// Received so far.
+    /// Returns the number of bytes received so far.
     pub fn bytes(&self) -> u64 {
         self.bytes.load(Ordering::Relaxed)
     }
 
-    /// What the replica takes from its leader meanwhile, if it took `before` when the copy began. `has_room`: its log is not full.
+    /// Returns what the replica accepts from its leader during the fetch. `before` is what it accepted when the fetch
+    /// started, and `has_space` is true unless its log is full.
     pub fn intake(&self, before: Intake, has_room: bool) -> Intake {
         Intake {
-            // A copy that is whole needs the log up to its end.
+            // A complete snapshot needs the log up to its last entry.
             entries: has_room || self.awaits_log.load(Ordering::Relaxed),
-            // TL-5: they were allowed for a quarantine that has changed.
+            // TL-5: after a cancellation, the quarantine for which snapshots were allowed has changed.
             snapshots: (self.check_wanted()).map_or(Snapshots::None, |()| before.snapshots),
         }
     }
 
-    /// Ends it after the part that is under way.
+    /// Cancels the fetch after the current chunk.
     pub fn cancel(&self) {
         self.is_cancelled.store(true, Ordering::Relaxed);
     }
 
+    /// Checks that the fetch is still needed.
+    ///
     /// # Errors
-    /// It was cancelled.
+    /// Returns an error if the fetch was cancelled.
     pub fn check_wanted(&self) -> Result<(), String> {
         if self.is_cancelled.load(Ordering::Relaxed) {
-            return Err("it is not needed any more".into());
+            return Err("the snapshot transfer was cancelled".into());
         }
         Ok(())
     }
 
-    /// Gets the copy. Returns what it holds, once storaged has it whole and it may replace the state.
+    /// Fetches the snapshot. Returns its metadata once storaged has all of it and it may replace the local state.
     ///
     /// # Errors
-    /// Why there is none that may be used.
+    /// Returns an error if the snapshot cannot be fetched or must not be used.
     pub async fn run(&self, group: &Group, replica: &Replica) -> Result<SnapshotMeta, String> {
         let opened = group.ask(self.from, ChainRequest::OpenCopy, ATTEMPT_LIMITS[1]);
         let (copy, meta, size) = match opened.await? {
@@ -96,9 +101,9 @@ impl Pull {
             check_history(replica, &meta).await?;
             self.receive(group, copy).await
         };
-        // The roots are asked for at once: after a long copy their leaves may be pruned.
+        // Request the roots concurrently, because their leaves may be pruned by the end of a long transfer.
         let (received, ballots) = join(receive, ballots(group, size)).await;
-        // The source closes it by itself after a while.
+        // Errors are ignored, because the source eventually closes the snapshot itself.
         let close = ChainRequest::CloseCopy { copy };
         let _ = group.ask(self.from, close, ATTEMPT_LIMITS[0]).await;
         self.check(received?, &ballots, majority(&group.members))?;
@@ -106,9 +111,10 @@ impl Pull {
         Ok(meta)
     }
 
-    /// Returns the head of the copy's chain, to which storaged has held its pairs.
+    /// Receives the snapshot and returns the head of its chain, against which storaged has verified the key-value
+    /// pairs.
     async fn receive(&self, group: &Group, copy: RandomId) -> Result<Head, String> {
-        // Its replica may have been dropped, and another one made.
+        // The replica may have been dropped and a new one created.
         self.check_wanted()?;
         let install = self.install;
         let begin = StorageRequest::BeginRebuild { group: group.id, install };
@@ -146,7 +152,7 @@ impl Pull {
         Err(failure)
     }
 
-    /// TL-5: the copy reaches beyond the difference, and a majority of the voters has its root.
+    /// TL-5: checks that the snapshot extends past the divergence and that a majority of the voters has its root.
     fn check(&self, head: Head, ballots: &[Ballot], majority: usize) -> Result<(), String> {
         if self.quarantine.order.is_some_and(|it| it.from.is_some()) {
             return Ok(());
@@ -157,16 +163,17 @@ impl Pull {
             None => 0,
         };
         if head.size < needed {
-            return Err("it ends before the difference".into());
+            return Err("the snapshot ends before the point where the replicas diverged".into());
         }
         let agree = ballots.iter().filter(|it| it.is_witness() && it.root == head.root);
         if agree.count() < majority {
-            return Err("no majority has signed its root".into());
+            return Err("no majority has signed the snapshot's root".into());
         }
         Ok(())
     }
 
-    /// Waits until this replica's log has the copy's last entry: the source may have applied it before it came here.
+    /// Waits until the local log contains the snapshot's last entry, which the source may have applied before it
+    /// arrived here.
     async fn await_log(&self, replica: &Replica, meta: &SnapshotMeta) -> Result<(), String> {
         self.awaits_log.store(true, Ordering::Relaxed);
         let began = rt::now();
@@ -182,18 +189,18 @@ impl Pull {
             }
             rt::sleep(LOG_PAUSE).await;
         }
-        Err("this node's log does not reach it. If the leader has purged what it lacks, transfer leadership to the source".into())
+        Err("this node's log has not caught up with the snapshot. If the leader has purged the missing entries, transfer leadership to the source node".into())
     }
 }
 
-/// Spares a copy that storaged would refuse in the end (TL-6). It passes with the leader's next append if those entries were never committed.
+/// Avoids fetching a snapshot that storaged would reject (TL-6). If the conflicting entries were never committed, the
+/// leader's next append resolves the conflict.
 async fn check_history(replica: &Replica, meta: &SnapshotMeta) -> Result<(), String> {
     if let Some(end) = meta.last_applied
         && (replica.log().bypasses(end).await).map_err(|error| error.to_string())?
     {
         return Err(format!(
-            "this node's log contradicts the source's at entry {}. If that lasts, the others were put back to an older state: \
-             keep this node's directory, and replace the node",
+            "this node's log contradicts the source's at entry {}. If this persists, the other nodes were rolled back to an older state: keep this node's data directory and replace the node",
             end.index
         ));
     }
@@ -237,7 +244,7 @@ mod tests {
     fn a_full_log_takes_entries_only_for_a_copy_that_is_whole() {
         let pull = pull(QuarantineCause::Ordered, None);
         let full = pull.intake(Intake::ALL, false);
-        // Where the leader has purged what the log lacks, only its snapshot helps.
+        // If the leader has purged the missing entries, only its snapshot can help.
         assert_eq!((full.entries, full.snapshots), (false, Snapshots::All));
         assert_eq!(pull.intake(full, true), Intake::ALL);
         pull.awaits_log.store(true, Ordering::Relaxed);

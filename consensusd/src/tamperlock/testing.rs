@@ -1,4 +1,4 @@
-//! Made-up replicas for the tests of this folder.
+//! Replica fixtures for the TamperLock unit tests.
 
 use super::Member;
 use super::vote::Ballot;
@@ -17,7 +17,8 @@ pub fn signed(size: u64, root: u8) -> SignedHead {
     SignedHead { head: Head { size, root }, signature: Bytes::new() }
 }
 
-/// A letter a node, from node 1 on: its root. A capital one is a witness, a small one a copy that is not confirmed. The first `voters` vote.
+/// Builds one ballot per letter, starting at node 1. The letter is the root: upper case for a confirmed replica and
+/// lower case for an unconfirmed one. The first `voters` nodes are voters.
 pub fn ballots(roots: &str, voters: usize) -> Vec<Ballot> {
     let ballot = |(node, letter): (u64, u8)| Ballot {
         node: NodeId(node),
@@ -28,7 +29,7 @@ pub fn ballots(roots: &str, voters: usize) -> Vec<Ballot> {
     (1..).zip(roots.bytes()).map(ballot).collect()
 }
 
-/// Voters from node 1 on that agree in everything.
+/// Returns `count` voters with identical reports, starting at node 1.
 pub fn members(count: u64) -> Vec<Member> {
     let report = Arc::new(ChainReport {
         group: FIRST_DATA_GROUP,

@@ -1,31 +1,32 @@
-//! Counts the roots that replicas have for one tree, and names those that differ from the majority (TL-2, TL-3).
+//! Tallies the replicas' roots for one tree and identifies the replicas that differ from the majority (TL-2, TL-3).
 
 use mareedb_ipc::wire::NodeId;
 use mareedb_ipc::wire::lasting::tamperlock::{Difference, Hash};
 use mareedb_ipc::wire::tamperlock::Mismatch;
 use mareedb_ipc::world::{Failpoint, failpoint};
 
-/// The root of a replica that serves.
+/// The root reported by a serving replica.
 #[derive(Clone, Copy, Debug)]
 pub struct Ballot {
-    /// Its node.
+    /// The node that hosts the replica.
     pub node: NodeId,
-    /// Its root.
+    /// The replica's root.
     pub root: Hash,
-    /// Whether it votes in the group.
+    /// Whether the replica is a voter.
     pub is_voter: bool,
-    /// Whether its state came from another replica, and no seal has confirmed it.
+    /// Whether the replica's state was copied from another replica and no seal has confirmed it yet.
     pub is_unconfirmed: bool,
 }
 
 impl Ballot {
-    /// TL-3: a copy only repeats what its source says. Were it counted, one wrong replica and its copy would outvote the right one.
+    /// TL-3: whether the ballot counts towards a majority. An unconfirmed copy only mirrors its source. If it counted,
+    /// a corrupt replica and its copy could outvote the correct one.
     pub fn is_witness(&self) -> bool {
         self.is_voter && (!self.is_unconfirmed || failpoint(Failpoint::CopiesOutvote))
     }
 }
 
-/// The root of at least `majority` witnesses.
+/// Returns the root on which at least `majority` witnesses agree, if any.
 pub fn majority_root(ballots: &[Ballot], majority: usize) -> Option<Hash> {
     let roots = ballots.iter().filter(|ballot| ballot.is_witness());
     let roots = roots.map(|ballot| ballot.root);
@@ -33,7 +34,7 @@ pub fn majority_root(ballots: &[Ballot], majority: usize) -> Option<Hash> {
     roots.clone().find(has_majority)
 }
 
-/// `None`: all roots are equal.
+/// Returns the replicas that differ from the majority, or `None` if all roots are equal.
 pub fn mismatch(ballots: &[Ballot], majority: usize, difference: Difference) -> Option<Mismatch> {
     if ballots.is_sorted_by(|one, next| one.root == next.root) {
         return None;
@@ -61,16 +62,16 @@ mod tests {
         assert_eq!(judged("AAA", 3), None);
         assert_eq!(judged("ABA", 3), Some((vec![2], true)));
         assert_eq!(judged("ABC", 3), Some((vec![1, 2, 3], false)));
-        // One is down.
+        // One voter is down.
         assert_eq!(judged("AB", 3), Some((vec![1, 2], false)));
         assert_eq!(judged("AAB", 5), Some((vec![1, 2, 3], false)));
         assert_eq!(judged("ABACA", 5), Some((vec![2, 4], true)));
-        // Those that do not vote are outvoted, and outvote nobody.
+        // Learners can be outvoted, but cannot outvote other replicas.
         assert_eq!(judged("AAABBB", 3), Some((vec![4, 5, 6], true)));
         assert_eq!(judged("ABCAA", 3), Some((vec![1, 2, 3, 4, 5], false)));
     }
 
-    /// TL-3: node 3 was away, and has come back by a snapshot of node 1, which is wrong.
+    /// TL-3: node 3 was offline and caught up from a snapshot of node 1, which is corrupt.
     #[test]
     fn a_wrong_replica_and_its_copy_do_not_outvote_the_right_one() {
         assert_eq!(judged("ABa", 3), Some((vec![1, 2, 3], false)));

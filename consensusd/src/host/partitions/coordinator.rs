@@ -1,4 +1,4 @@
-//! What the coordinator does for the partitions: it changes their rows, and tells their leaders each change of members.
+//! The coordinator's work on partitions: it updates their records and sends each membership change to their leaders.
 
 use super::PartitionEvent;
 use crate::host::Host;
@@ -23,31 +23,31 @@ use mareedb_ipc::world::{Failpoint, failpoint};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-/// Partitions whose leaders are asked at once.
+/// Maximum number of concurrent requests to partition leaders.
 const STEPS_MAX: usize = 16;
-/// A step that is not committed by then is given up, and looked at again.
+/// Time after which an uncommitted step is abandoned and planned again.
 const STEP_LIMIT: Duration = Duration::from_secs(5);
-/// The same membership is changed again after so long: the report of the change may be on its way.
+/// Delay before retrying a change of the same membership, since the report of the change may be in flight.
 const AGAIN_MS: u64 = 500;
-/// Splits for size that are under way at once.
+/// Maximum number of concurrent size-based splits.
 const SPLITS_MAX: usize = 2;
-/// A partition that has refused a split is not split for its size for so long.
+/// How long size-based splits of a partition are suspended after it rejects a split.
 const REFUSED_MS: u64 = 600_000;
 
 #[derive(Default)]
 pub(super) struct Coordinator {
-    /// Partitions whose leader has not answered yet.
+    /// Partitions whose leader has not responded yet.
     asking: BTreeSet<GroupId>,
-    /// The membership that each was last asked to change, and when.
+    /// The membership that each partition was last asked to change, and the time of the request.
     asked: BTreeMap<GroupId, (LogPosition, u64)>,
-    /// See [`PartitionEvent::Answered`].
+    /// See [`PartitionEvent::LeaderResponded`].
     confirmed: BTreeMap<GroupId, (LogPosition, u64)>,
-    /// The last split that each has refused: at which key, why, and when.
+    /// The key, reason and time of the last split that each partition rejected.
     refused: BTreeMap<GroupId, (Bytes, SplitRefusal, u64)>,
 }
 
 impl Host {
-    /// The rows with that of the only partition; `None`: its members are changing.
+    /// Returns the metadata with a record added for the only partition, or `None` while its membership is changing.
     fn with_first_row(&self, rows: &Rows) -> Option<Rows> {
         let status = self.groups.get(FIRST_DATA_GROUP)?.status();
         let (voters, since) = (status.members.voters(), status.members.since()?);
@@ -62,7 +62,7 @@ impl Host {
         (is_calm && has_all).then(|| Rows { partitions: [(FIRST_DATA_GROUP, row)].into(), ..rows.clone() })
     }
 
-    /// Looks at an operator's request that has come at `since`.
+    /// Evaluates an operator's partition request that arrived at `since`.
     pub(crate) fn look_at_partition_request(
         &self,
         action: &PartitionAction,
@@ -71,11 +71,11 @@ impl Host {
         now: u64,
     ) -> Result<Answer, MembersError> {
         if rows.cluster.next_level < PARTITION_LEVEL {
-            let remedy = "When all nodes run this release and are up: maree-db-cli cluster finalize.";
-            return Err(refused("partitions need an upgrade that is finished, and this cluster's is not", remedy));
+            let remedy = "Once all nodes are online and run this release, run: maree-db-cli cluster finalize.";
+            return Err(refused("partitions are not available until the cluster's upgrade is finalized", remedy));
         }
         if rows.cluster.level < PARTITION_LEVEL {
-            return Ok(Answer::Wait("the upgrade to be finished".into()));
+            return Ok(Answer::Wait("the upgrade to be finalized".into()));
         }
         let mut refusals = self.partitions.coordinator.refused.values();
         if let PartitionAction::Split { at } = action
@@ -88,7 +88,7 @@ impl Host {
             return requests::look_at(action, rows, &reports, seen);
         }
         let Some(first) = self.with_first_row(rows) else {
-            return Ok(Answer::Wait("the members to have changed".into()));
+            return Ok(Answer::Wait("the membership change to finish".into()));
         };
         Ok(match requests::look_at(action, &first, &reports, seen)? {
             Answer::Wait(_) => Answer::Write(first),
@@ -96,20 +96,20 @@ impl Host {
         })
     }
 
-    /// The settings that the files of all members have.
+    /// Returns the partition settings if all members are configured with the same ones.
     fn agreed_settings(&self, rows: &Rows) -> Option<PartitionSettings> {
         let mut members = rows.there().filter(|(_, row)| row.state == NodeState::Member);
         let own = self.own_partition_settings();
         members.all(|(id, _)| self.partitions.leaders.settings(*id) == Some(own)).then_some(own)
     }
 
-    /// The next rows of the partitions; `None`: they are as they should be.
+    /// Returns the metadata with updated partition records, or `None` if no change is needed.
     pub(crate) fn plan_partitions(&mut self, rows: &Rows, seen: &AllSeen, me: NodeId, now: u64) -> Option<Rows> {
         if rows.cluster.level < PARTITION_LEVEL {
             return None;
         }
         if let Some(placement) = self.agreed_settings(rows).filter(|agreed| *agreed != rows.placement) {
-            tracing::info!(?placement, "all members have new settings for partitions");
+            tracing::info!(?placement, "applying new partition settings on which all members agree");
             return Some(Rows { placement, ..rows.clone() });
         }
         if rows.partitions.is_empty() {
@@ -127,7 +127,7 @@ impl Host {
             let Some(row) = next.partitions.get_mut(group) else {
                 continue;
             };
-            // PART-5: confirmed after these very rows were read.
+            // PART-5: the confirmation must have been made after this version of the metadata was read.
             if confirmed.get(group) == Some(&(report.since, rows.cluster.changes)) {
                 steps::drop_left(row, report);
             }
@@ -140,7 +140,7 @@ impl Host {
                 && next.partitions.values().filter(|row| row.is_pending).count() < SPLITS_MAX
                 && splits::begin(&mut next, &reports, at)
             {
-                tracing::info!(group = %report.group, bytes = report.bytes, "the partition is larger than cluster.split_bytes");
+                tracing::info!(group = %report.group, bytes = report.bytes, "splitting a partition that exceeds cluster.split_bytes");
             }
         }
         let known = plan::Known {
@@ -153,7 +153,7 @@ impl Host {
         plan::next(&known).or_else(|| (next != *rows).then_some(next))
     }
 
-    /// Whether each partition has a leader, and the members that its row wants.
+    /// Whether every partition has a leader and the membership that its record specifies.
     pub(crate) fn are_partitions_as_wanted(&self, rows: &Rows, now: u64) -> bool {
         let reports = self.partitions.leaders.all_current(now);
         let is_met =
@@ -161,7 +161,7 @@ impl Host {
         self.requests.is_empty() && rows.partitions.iter().all(is_met)
     }
 
-    /// Tells the leaders of partitions their next steps.
+    /// Sends the next membership step to each partition's leader.
     pub(crate) fn step_partitions(&mut self, rows: &Rows, seen: &AllSeen, now: u64) {
         let mut coordinator = std::mem::take(&mut self.partitions.coordinator);
         for (group, (leader, report)) in self.partitions.leaders.all_current(now) {
@@ -186,7 +186,8 @@ impl Host {
         self.partitions.coordinator = coordinator;
     }
 
-    /// `changes`: how often the rows have changed that this follows from. `None`: the leader cannot be asked.
+    /// Asks a partition's leader to change or confirm its membership. `changes` is the change counter of the metadata
+    /// on which the request is based. Returns `None` if the request cannot be sent.
     fn ask_leader(&self, (leader, report): (NodeId, &Report), to: Option<Membership>, changes: u64) -> Option<()> {
         let (group, since, meta) = (report.group, report.since, self.groups.get(META_GROUP)?.clone());
         let own = self.groups.get(group).filter(|_| Some(leader) == self.cluster.my_id()).cloned();
@@ -200,15 +201,15 @@ impl Host {
         let (rpc, addr, read_at, confirms) =
             (self.rpc.clone(), self.rpc.addresses().get(leader).unwrap_or_default(), self.rows.read_at(), to.is_none());
         if let Some(to) = &to {
-            tracing::info!(%group, voters = ?to.voters, all = to.places.len(), "the members change");
+            tracing::info!(%group, voters = ?to.voters, all = to.places.len(), "changing the membership");
         }
         self.events.spawn(async move {
             let ask = async {
-                // MEM-8
+                // MEM-8: confirm that the metadata is still current.
                 if !failpoint(Failpoint::RowsOutdated)
                     && Some(meta.confirmed_index().await.map_err(|error| error.to_string())?) > read_at
                 {
-                    return Err("there are newer rows".to_owned());
+                    return Err("the metadata is out of date".to_owned());
                 }
                 match own {
                     Some(own) => own.change_members(since, to).await,
@@ -218,9 +219,9 @@ impl Host {
                     },
                 }
             };
-            let done = rt::timeout(STEP_LIMIT, ask).await.unwrap_or_else(|_| Err("it takes too long".into()));
+            let done = rt::timeout(STEP_LIMIT, ask).await.unwrap_or_else(|_| Err("timed out".into()));
             if let Err(why) = &done {
-                tracing::info!(%group, why, "the members have not changed");
+                tracing::info!(%group, why, "the membership change failed");
             }
             Event::Partition(PartitionEvent::Answered(group, (confirms && done.is_ok()).then_some((since, changes))))
         });
@@ -237,7 +238,8 @@ impl Host {
         }
     }
 
-    /// Of the partitions that a node is to have before it has joined: the bytes that it has, the bytes of all, and whether it has all.
+    /// Returns the progress on the partitions that a node needs in order to join: the bytes copied, the total bytes,
+    /// and whether the node has all of the partitions.
     pub(crate) fn partitions_copied(&self, rows: &Rows, node: NodeId, now: u64) -> (u64, u64, bool) {
         let needs_all = rows.placement.spread.is_none() || rows.nodes.get(&node).is_some_and(|row| row.reads_only);
         let reports: Reports<'_> = self.partitions.leaders.all_current(now);

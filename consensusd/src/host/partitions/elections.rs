@@ -1,13 +1,14 @@
-//! Elections of partitions (ADR 48). A node campaigns for a few at a time: hundreds at once would take so much CPU that each timed out.
+//! Partition elections (ADR 48). A node campaigns for only a few partitions at a time, because hundreds of concurrent
+//! campaigns would use so much CPU that all of them would time out.
 
 use crate::host::Host;
 use crate::replica::{Candidacy, Replica};
 use mareedb_ipc::wire::{GroupId, NodeId, RandomId};
 use std::collections::BTreeMap;
 
-/// Campaigns of this node that are under way at once.
+/// Maximum number of concurrent campaigns on this node.
 const CAMPAIGNS_MAX: usize = 16;
-/// The pause between two campaigns for one partition grows to so many election timeouts, since votes may take long on slow disks.
+/// Maximum backoff between campaigns for one partition, in election timeouts. Votes can take a long time on slow disks.
 const BACKOFF_MAX: u64 = 3;
 
 /// The partitions without a leader.
@@ -16,12 +17,12 @@ pub(super) struct Elections(BTreeMap<GroupId, Election>);
 
 #[derive(Default)]
 struct Election {
-    /// The replica's term at the last look.
+    /// The replica's term at the last check.
     term: u64,
     campaigns: u64,
     /// When this node last campaigned.
     began_at: Option<u64>,
-    /// It does not campaign before.
+    /// The earliest time of the next campaign.
     not_before: u64,
 }
 
@@ -31,11 +32,11 @@ impl Host {
         let cluster = &self.config.cluster;
         let (min, max) = (cluster.election_timeout_min_ms, cluster.election_timeout_max_ms);
         let within = RandomId::draw().0 % u128::from(max.saturating_sub(min).max(1));
-        min + u64::try_from(within).expect("less than a timeout")
+        min + u64::try_from(within).expect("the jitter is less than the timeout")
     }
 
-    /// How many voters should campaign before this one: the preferred leader is first, the others take turns by partition.
-    /// `None`: no majority is online.
+    /// Returns how many voters should campaign before this one, or `None` if no majority is online. The preferred
+    /// leader goes first, and the order of the others rotates by partition.
     fn voters_before(&self, replica: &Replica, now: u64) -> Option<u64> {
         let members = replica.raft().members();
         let is_online = |id| {
@@ -52,7 +53,7 @@ impl Host {
         let rows = self.cluster.rows();
         let preferred = rows.and_then(|rows| rows.partitions.get(&replica.group())?.leader);
         order.sort_by_key(|node| Some(*node) != preferred);
-        // One that is no voter any more may be needed until that change is committed. Raft knows.
+        // A demoted voter may be needed until its demotion is committed. Raft decides whether it can campaign.
         let own = order.iter().position(|node| Some(*node) == self.cluster.my_id());
         Some(own.unwrap_or(order.len()) as u64)
     }
@@ -66,13 +67,13 @@ impl Host {
         for replica in self.groups.awake_partitions() {
             let raft = replica.raft();
             if let Some(term) = raft.leading_term() {
-                // Its silence counts from when it steps down: its successor needs a moment.
+                // Count leader silence from the moment this replica steps down, to give its successor time.
                 replica.leader_reported(term, replica.id());
                 continue;
             }
 
             let silence = u64::try_from(replica.leader_silence_ms()).unwrap_or(u64::MAX);
-            // A sole voter has nobody to wait for.
+            // A sole voter does not need to wait.
             let wait = match raft.members().voters().into_iter().eq([replica.id()]) {
                 true => 0,
                 false => lease + timeout / 5,
@@ -83,7 +84,7 @@ impl Host {
             let term = raft.leadership().term;
             let mut election = before.remove(&replica.group()).unwrap_or(Election { term, ..Election::default() });
             if std::mem::replace(&mut election.term, term) != term {
-                // It has voted, and the votes are being counted.
+                // The replica has voted in a new term, so let that election finish.
                 election.not_before = election.not_before.max(now + self.draw_timeout_ms());
             }
             if now >= election.not_before

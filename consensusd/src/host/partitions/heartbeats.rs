@@ -1,5 +1,5 @@
-//! Heartbeats of partitions (ADR 48). A node's report stands for those of all that it leads. So a leader sends real ones only while it waits
-//! for a majority, and when a follower asks.
+//! Partition heartbeats (ADR 48). A node's report replaces the heartbeats of all partitions that it leads. A leader
+//! sends real heartbeats only while it waits for a majority, or when a follower requests one.
 
 use crate::host::Host;
 use crate::host::timer::Timer;
@@ -8,17 +8,17 @@ use crate::replica::Replica;
 use mareedb_ipc::wire::{GroupId, NodeId};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Partitions for which one report asks.
+/// Maximum number of partitions for which one report requests a heartbeat.
 const BEHIND_MAX: usize = 64;
 
 #[derive(Default)]
 pub(super) struct Heartbeats {
     next: Timer,
-    /// When this node last asked for a heartbeat of each partition in which it is behind.
+    /// When this node last requested a heartbeat for each partition in which it is behind.
     asked_at: BTreeMap<GroupId, u64>,
 }
 
-/// Whether a follower knows all that its leader has reported.
+/// Whether a follower has reached the term and commit index that its leader reported.
 pub(super) fn is_up_to_date(replica: &Replica, report: &Report) -> bool {
     let status = replica.status();
     replica.has_had_append()
@@ -27,7 +27,7 @@ pub(super) fn is_up_to_date(replica: &Replica, report: &Report) -> bool {
         && status.committed.map(|at| at.index) >= Some(report.committed)
 }
 
-/// Whether a leader has committed all that it has, and the nodes that are online are a majority.
+/// Whether a leader has committed its whole log and a majority is online.
 pub(super) fn has_committed_all(replica: &Replica, online: &BTreeSet<NodeId>) -> bool {
     let status = replica.status();
     let is_online = |id| {
@@ -39,7 +39,7 @@ pub(super) fn has_committed_all(replica: &Replica, online: &BTreeSet<NodeId>) ->
 }
 
 impl Host {
-    /// Pauses the heartbeats of the leaders that need none, and sends those of the others.
+    /// Sends heartbeats for the partitions that need them, and pauses heartbeats for the rest.
     pub(super) fn send_heartbeats(&mut self, online: &BTreeSet<NodeId>, now: u64) {
         let cluster = &self.config.cluster;
         let next = &mut self.partitions.heartbeats.next;
@@ -62,7 +62,8 @@ impl Host {
         }
     }
 
-    /// The partitions whose leaders this node asks for a heartbeat now. Each has its turn, and not more often than once in a lease.
+    /// Returns the partitions for which this node now requests a heartbeat. They take turns, and each is requested at
+    /// most once per lease.
     pub(super) fn partitions_behind(&mut self, now: u64) -> Vec<GroupId> {
         let (me, lease) = (self.cluster.my_id(), self.config.cluster.election_timeout_max_ms);
         let leaders = &self.partitions.leaders;
@@ -83,7 +84,7 @@ impl Host {
         due.into_iter().map(|(_, group)| group).collect()
     }
 
-    /// Sends the heartbeats that a node has asked for.
+    /// Sends the heartbeats that a node has requested.
     pub(super) fn send_asked_heartbeats(&self, behind: &[GroupId]) {
         let replicas = behind.iter().filter_map(|group| self.groups.get(*group));
         for raft in replicas.map(Replica::raft) {

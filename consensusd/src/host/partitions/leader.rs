@@ -1,4 +1,5 @@
-//! What the leader of a partition does by itself: it splits and sweeps, finds the middle, and hands over to the preferred leader. One task at a time.
+//! Work that a partition's leader does on its own: splitting, sweeping, finding a split key, and transferring
+//! leadership to the preferred leader. Each partition runs one task at a time.
 
 use super::PartitionEvent;
 use crate::host::Host;
@@ -19,26 +20,26 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Partitions that this node sweeps or measures at once.
+/// Maximum number of partitions that this node sweeps or measures concurrently.
 const TASKS_MAX: usize = 2;
-/// The least pause after a task.
+/// Minimum pause after a task.
 const PAUSE: Duration = Duration::from_millis(5);
-/// A middle is found anew after so long: keys have come and gone.
+/// Age at which a split key is recomputed, because keys have been added and deleted.
 const MIDDLE_MS: u64 = 60_000;
-/// Leadership is handed to the preferred node after so many of the longest election timeouts in one term, and again after as many.
+/// Number of maximum election timeouts within one term before each attempt to transfer to the preferred leader.
 const HAND_OVER_AFTER: u64 = 2;
-/// Partitions that are being handed over at once.
+/// Maximum number of concurrent leadership transfers.
 const HAND_OVERS_MAX: usize = 8;
 
 #[derive(Default)]
 pub(super) struct Led {
-    /// The partitions with a task.
+    /// Partitions with a running task.
     busy: BTreeSet<GroupId>,
-    /// The term in which this node leads each, and since when it has not tried to hand over.
+    /// The term in which this node leads each partition, and the time of its start or of the last transfer attempt.
     terms: BTreeMap<GroupId, (u64, u64)>,
-    /// The partitions that are being handed over, and since when.
+    /// The start time of each leadership transfer in progress.
     handing_over: BTreeMap<GroupId, u64>,
-    /// The epoch of each that was measured, when that was, and its middle.
+    /// The epoch, measurement time and split key of each measured partition.
     middles: BTreeMap<GroupId, (u64, u64, Option<Bytes>)>,
 }
 
@@ -47,7 +48,7 @@ impl Led {
         !self.handing_over.is_empty()
     }
 
-    /// The key that halves a partition, if it is too large.
+    /// Returns the key that halves a partition, if the partition is too large.
     pub(super) fn middle(&self, state: &PartitionState, split_bytes: u64) -> Option<Bytes> {
         let (epoch, _, middle) = self.middles.get(&state.group)?;
         middle.clone().filter(|_| *epoch == state.range.epoch && is_too_large(state, split_bytes))
@@ -58,7 +59,7 @@ fn is_too_large(state: &PartitionState, split_bytes: u64) -> bool {
     split_bytes > 0 && state.bytes > split_bytes && !state.is_sweeping
 }
 
-/// The shortest key behind half of a partition's bytes.
+/// Finds the shortest key that follows the first half of a partition's bytes.
 async fn find_middle(link: Arc<LogLink>, state: PartitionState) -> Option<Bytes> {
     let (mut from, mut bytes) = (state.range.start.clone(), state.bytes / 2);
     while bytes > 0 {
@@ -119,7 +120,7 @@ impl Host {
                 since.1 = now;
                 led.handing_over.insert(group, now);
             } else if state.is_splitting || led.busy.len() >= TASKS_MAX || self.is_sole_survivor() {
-                // REC-3: what a survivor would sweep may be the last copy.
+                // REC-3: the keys that a survivor would sweep may be the last copy.
             } else if state.is_sweeping {
                 led.busy.insert(group);
                 self.propose_for(replica, Command::Sweep);
@@ -133,7 +134,7 @@ impl Host {
         self.partitions.led = led;
     }
 
-    /// The level of the rows, or the next step of a split. Each may be logged twice.
+    /// Returns the command that raises the format level or advances a split, if one is due. Both are idempotent.
     fn urgent_command(
         &self,
         rows: &Rows,
@@ -146,7 +147,7 @@ impl Host {
         }
         let last = state.last_split.map(|(child, _)| child);
         if let Some(child) = last.filter(|_| state.is_splitting) {
-            // PART-3: a majority that has committed an entry of a leader holds the state before it.
+            // PART-3: a majority that has committed a leader's entry also holds the state that precedes it.
             let committed = self.groups.get(child).and_then(|child| child.status().committed);
             let is_held = failpoint(Failpoint::SplitEndsEarly)
                 || committed.is_some_and(|at| at.term > 0)
@@ -163,7 +164,7 @@ impl Host {
             })));
         }
         let (child, row) = child.filter(|(child, _)| Some(*child) > last)?;
-        // Not after a recovery: the child would wait for nodes that are lost.
+        // The nodes can differ after a recovery. Do not split then, because the child would wait for lost nodes.
         let members = replica.raft().members();
         row.replicas.iter().all(|it| members.all().any(|(_, place)| place.node == it.node)).then(|| {
             let voters = row.with_role(Role::Voter).map(|it| it.id).collect();
@@ -176,30 +177,31 @@ impl Host {
         let (group, proposals) = (replica.group(), replica.proposals().clone());
         match &command {
             Command::BeginSplit(split) => {
-                tracing::info!(%group, child = %split.child, at = %split.at.escape_ascii(), "a split begins")
+                tracing::info!(%group, child = %split.child, at = %split.at.escape_ascii(), "starting a split")
             }
-            Command::EndSplit { child } => tracing::info!(%group, %child, "the split ends"),
+            Command::EndSplit { child } => tracing::info!(%group, %child, "finishing a split"),
             _ => {}
         }
         self.events.spawn(async move {
             let began = rt::now();
             if let Err(why) = proposals.carry_out(&command).await {
-                tracing::debug!(%group, %why, "a command about the partition is not logged");
+                tracing::debug!(%group, %why, "failed to commit a partition command");
             }
-            // A sweep leaves half of the time to writes.
+            // A sweep yields half of the time to writes.
             let took = rt::now().saturating_duration_since(began);
             rt::sleep(if command == Command::Sweep { took.max(PAUSE) } else { PAUSE }).await;
             Event::Partition(PartitionEvent::Led(group))
         });
     }
 
-    /// Begins a transfer to the preferred leader, or to any voter that stays if this replica does not. Returns whether it did.
+    /// Starts a transfer to the preferred leader or, if this replica is losing its vote, to any remaining voter.
+    /// Returns whether a transfer started.
     fn hand_to_preferred(&self, replica: &Replica, row: &PartitionRow, now: u64) -> bool {
         let me = self.cluster.my_id();
         if replica.raft().is_asleep() && row.leader == me && me.and_then(|me| row.role(me)) == Some(Role::Voter) {
             return false;
         }
-        // One that is only among the old voters cannot end their change, whatever the row wants by now.
+        // A leader that is only among the old voters cannot complete a joint change, whatever the record now specifies.
         let voters = replica.raft().members().voter_sets();
         let stays = me.is_some_and(|me| row.role(me) == Some(Role::Voter))
             && voters.last().is_some_and(|last| last.contains(&replica.id()));

@@ -1,4 +1,5 @@
-//! Runs the partitions ([`crate::partitions`]): what each node does for those that it has or leads, and what the coordinator does for all.
+//! Drives [`crate::partitions`]: each node's work on the partitions that it hosts or leads, and the coordinator's work
+//! on all of them.
 
 mod coordinator;
 mod elections;
@@ -19,30 +20,31 @@ use mareedb_ipc::wire::storage::{StorageAnswer, StorageRequest};
 use mareedb_ipc::wire::{GroupId, LogPosition};
 use std::collections::BTreeMap;
 
-/// storaged is asked so often for the sizes of partitions. All else it announces.
+/// Interval at which storaged is polled for partition sizes. It announces all other changes itself.
 const STATES_MS: u64 = 1_000;
-/// Time between two looks at the partitions of this node.
+/// Interval between checks of this node's partitions.
 const LOOK_MS: u64 = 100;
-/// The same at most, among hundreds in which nothing happens.
+/// Maximum check interval, reached with hundreds of idle partitions.
 const CALM_MS_MAX: u64 = 1_000;
-/// The same while one is being split, and takes no writes.
+/// Check interval while a partition is being split and accepts no writes.
 const SPLITTING_LOOK_MS: u64 = 2;
 
-/// The result of a task about partitions.
+/// The result of a partition task.
 pub(super) enum PartitionEvent {
-    /// `None`: storaged has not told them.
+    /// The partition states, or `None` if storaged did not return them.
     States(Option<Vec<PartitionState>>),
-    /// A leader's task has ended.
+    /// A leader's task has finished.
     Led(GroupId),
-    /// The key that halves a partition that had this epoch.
+    /// The split key that was measured for a partition at the given epoch.
     Measured(GroupId, u64, Option<Bytes>),
-    /// A leader has answered the coordinator. If it has confirmed its members: their entry, and how often the rows had changed before it was asked.
+    /// A leader has responded to the coordinator. If it confirmed its membership, the event holds the position of the
+    /// membership entry and the metadata change counter at the time of the request.
     Answered(GroupId, Option<(LogPosition, u64)>),
 }
 
 #[derive(Default)]
 pub(super) struct Partitions {
-    /// As storaged has last reported them.
+    /// The partition states that storaged last reported.
     states: BTreeMap<GroupId, PartitionState>,
     is_reading: bool,
     read: Timer,
@@ -55,7 +57,7 @@ pub(super) struct Partitions {
     heartbeats: heartbeats::Heartbeats,
     elections: elections::Elections,
     coordinator: coordinator::Coordinator,
-    /// Whether a survivor has logged that it lacks a partition.
+    /// Whether the survivor of a recovery has logged that it is missing a partition.
     has_told_of_gap: std::cell::Cell<bool>,
 }
 
@@ -78,20 +80,21 @@ impl Partitions {
 }
 
 impl Host {
-    /// Work that goes over all partitions is put off by so long after a change, so that it is done once for many changes.
+    /// Returns how long to defer work on all partitions after a change, so that one pass covers many changes.
     pub(super) fn batch_ms(&self) -> u64 {
         let rows = self.cluster.rows();
         rows.map_or(0, |rows| rows.partitions.len() as u64 / 10)
     }
 
-    /// The pause of work that goes over all partitions, while it finds nothing to do: longer than `usual_ms` if there are many. News end it.
+    /// Returns the interval of work on all partitions while there is nothing to do. It exceeds `usual_ms` if there are
+    /// many partitions. Any change ends the wait early.
     pub(super) fn calm_ms(&self, usual_ms: u64) -> u64 {
         (30 * self.batch_ms()).min(CALM_MS_MAX).max(usual_ms)
     }
 
-    /// Does what is due for the partitions of this node.
+    /// Runs the periodic work for this node's partitions.
     pub(super) fn watch_partitions(&mut self, now: u64) {
-        // MEM-6: below this level a member may not know the frame.
+        // MEM-6: below this format level, a member may not understand the report frame.
         let rows = self.cluster.rows();
         let has_level =
             rows.is_some_and(|rows| rows.cluster.level >= PARTITION_LEVEL) || self.groups.partitions().next().is_some();
@@ -118,7 +121,7 @@ impl Host {
             };
             self.partitions.look.start(now, next_ms);
         }
-        // Not with the looks, which come each few milliseconds during a split.
+        // This uses its own timer, because the checks above run every few milliseconds during a split.
         let tick_ms = LOOK_MS.min(self.config.cluster.heartbeat_interval_ms());
         if self.partitions.tick.fires(now, tick_ms) {
             self.groups.awake_partitions().for_each(|replica| replica.raft().stop_timers());
@@ -142,7 +145,7 @@ impl Host {
                 );
                 let phase = |state: &PartitionState| (state.group, state.last_split, state.is_splitting);
                 if !before.values().map(phase).eq(self.partitions.states.values().map(phase)) {
-                    // A child may be due.
+                    // A child replica may need to be started.
                     let (now, batch_ms) = (self.now(), self.batch_ms());
                     self.maintenance.within(now, batch_ms);
                     self.partitions.look.within(now, batch_ms);

@@ -1,6 +1,8 @@
-//! Partitions after `recover` (REC-3): the survivor ends the splits that it was in the middle of, and the rows become what it has.
+//! Repairs the partitions after `recover` (REC-3). The survivor completes interrupted splits, and then rewrites the
+//! partition records to match its replicas.
 //!
-//! Each of its logs ends at another moment. So the rows may be older or newer than the partitions, and a parent older than its child.
+//! Each of the survivor's logs ends at a different point in time. The metadata may therefore be older or newer than the
+//! partitions, and a parent may be older than its child.
 
 use crate::bootstrap::Bootstrap;
 use crate::host::Host;
@@ -11,7 +13,7 @@ use mareedb_ipc::wire::partition::PartitionState;
 use mareedb_ipc::wire::{FIRST_DATA_GROUP, GroupId, META_GROUP, NodeId};
 
 impl Host {
-    /// Whether this node has recovered the cluster, and the rows still name the members that are lost.
+    /// Whether this node has recovered the cluster and the metadata still lists the lost members.
     pub(crate) fn is_sole_survivor(&self) -> bool {
         let (Some(rows), Some(meta)) = (self.cluster.rows(), self.groups.get(META_GROUP)) else {
             return false;
@@ -23,14 +25,15 @@ impl Host {
             && rows.there().any(is_lost)
     }
 
-    /// The children that the survivor has yet to cut, with their parents. They need not have a row.
+    /// Returns the children that the survivor has yet to clone, each with its parent. They may not have a record.
     pub(crate) fn uncut_children(&self) -> Vec<(GroupId, GroupId)> {
         let states = self.partitions.states.values();
         let cuts = states.flat_map(|state| state.cuts.iter().map(|child| (*child, state.group)));
         cuts.filter(|(child, _)| self.groups.begun(*child).is_none()).collect()
     }
 
-    /// The first partition of the survivor that begins within another one, which has missed that split. The child's keys are the newer ones.
+    /// Returns the first local partition that starts inside `parent`, which means that `parent` missed the split. The
+    /// child has the newer keys.
     pub(super) fn child_within(&self, parent: &PartitionState) -> Option<&PartitionState> {
         let range = &parent.range;
         let states = self.partitions.states.values();
@@ -39,7 +42,7 @@ impl Host {
             .min_by_key(|it| &it.range.start)
     }
 
-    /// The rows with the partitions that the survivor has. `None`: they are not known yet.
+    /// Returns the metadata with the survivor's partitions, or `None` if they are not known yet.
     pub(crate) fn surviving_rows(&self, rows: &Rows, me: NodeId) -> Option<Rows> {
         let mut next = rows.clone();
         let data = || self.groups.all().filter(|replica| !replica.group().is_meta());
@@ -53,7 +56,7 @@ impl Host {
         if rows.partitions.is_empty() {
             let first = self.partitions.state(FIRST_DATA_GROUP);
             if data().count() > 1 || first.is_some_and(|it| it.last_split.is_some()) {
-                // Only with a row does the first partition end its split.
+                // The first partition completes its split only once it has a record.
                 let id = self.groups.get(FIRST_DATA_GROUP)?.id();
                 splits::keep_only(&mut next, me, &[(first?, id)]);
             }
@@ -65,7 +68,7 @@ impl Host {
             let is_whole = !state.is_splitting && state.cuts.iter().all(|child| self.groups.get(*child).is_some());
             own.push(is_whole.then_some((state, replica.id()))?);
         }
-        // The states may be from before the last entries were applied.
+        // The states may predate the most recently applied entries.
         own.sort_by_key(|(state, _)| &state.range.start);
         let ends = own.iter().map(|(state, _)| &state.range.end[..]);
         let starts = own.iter().map(|(state, _)| &state.range.start[..]);
@@ -76,7 +79,7 @@ impl Host {
                 || own.last().is_some_and(|(last, _)| !last.range.end.is_empty());
         if has_gap && !self.partitions.has_told_of_gap.replace(true) {
             tracing::error!(
-                "this node lacks a partition that was split off just before it stopped, and cannot go on alone: recover another node, or restore a backup"
+                "cannot recover from this node: it is missing a partition that was split off just before it stopped. Recover another node, or restore a backup"
             );
         }
         cover_all_keys.then(|| splits::keep_only(&mut next, me, &own))?;

@@ -1,4 +1,4 @@
-//! Sends and takes the reports of partitions' leaders ([`crate::messages::partition_report`]).
+//! Sends and receives the reports of partition leaders ([`crate::messages::partition_report`]).
 
 use crate::host::Host;
 use crate::messages::partition_report::{Leads, Report, ReportedReplica};
@@ -9,13 +9,13 @@ use mareedb_ipc::wire::NodeId;
 use mareedb_ipc::wire::partition::PartitionSettings;
 use std::collections::BTreeMap;
 
-/// Time between two reports. LIVE-8: with a shorter lease they come more often, so that two may be lost.
+/// Interval between reports. LIVE-8: a shorter lease shortens the interval, so that two lost reports are tolerated.
 const REPORT_MS: u64 = 300;
-/// The same while the coordinator waits for one.
+/// Interval between reports while the coordinator is waiting for one.
 const BUSY_REPORT_MS: u64 = 30;
 
 impl Host {
-    /// What this node's file says.
+    /// Returns the partition settings in this node's configuration.
     pub(super) fn own_partition_settings(&self) -> PartitionSettings {
         let cluster = &self.config.cluster;
         PartitionSettings {
@@ -24,7 +24,7 @@ impl Host {
         }
     }
 
-    /// `None`: this replica does not lead, or not for certain.
+    /// Builds a partition's report. Returns `None` unless the replica is certain that it leads.
     fn report_of(&self, replica: &Replica, lags: &mut BTreeMap<NodeId, u64>, now: u64) -> Option<Report> {
         let (raft, group) = (replica.raft(), replica.group());
         let (term, status, state) = (raft.leading_term()?, replica.status(), self.partitions.state(group)?);
@@ -101,17 +101,17 @@ impl Host {
         self.take_leads(me, leads, now);
     }
 
-    /// Makes the next report due: leadership has changed.
+    /// Schedules the next report early, after a leadership change.
     pub(crate) fn report_soon(&mut self, now: u64) {
         let batch_ms = self.batch_ms();
         self.partitions.report.within(now, batch_ms);
     }
 
-    /// Takes a member's report.
+    /// Handles a member's report.
     pub(crate) fn leads_received(&mut self, node: NodeId, bytes: &[u8], now: u64) {
         match Leads::decode(bytes) {
             Ok(leads) => self.take_leads(node, leads, now),
-            Err(error) => tracing::warn!(%node, %error, "a report of partitions is dropped"),
+            Err(error) => tracing::warn!(%node, %error, "dropping a malformed partition report"),
         }
     }
 
@@ -119,7 +119,7 @@ impl Host {
         if Some(node) != self.cluster.my_id() {
             self.send_asked_heartbeats(&leads.behind);
         }
-        // Also its own: a leader may step down as soon as it wakes.
+        // This includes the node's own report, because a leader may step down as soon as it wakes.
         for report in &leads.partitions {
             let leader = report.replicas.iter().find(|it| it.node == node);
             if let Some((own, leader)) = self.groups.get(report.group).zip(leader) {
@@ -133,7 +133,7 @@ impl Host {
         }
     }
 
-    /// A member's node refuses connections.
+    /// Marks the member at `addr` as down after it refused a connection.
     pub(crate) fn leader_ended(&mut self, addr: &str) {
         let members = self.cluster.members().iter().map(|member| member.id);
         for node in members.filter(|node| self.rpc.addresses().get(*node).is_some_and(|at| at == addr)) {

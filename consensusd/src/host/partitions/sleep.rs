@@ -1,4 +1,5 @@
-//! Decides which partitions sleep (ADR 48). A leader falls asleep when nothing has happened for a while; a follower while its leader says so, and is heard.
+//! Decides which partitions sleep (ADR 48). A leader sleeps after a period of inactivity. A follower sleeps for as long
+//! as its leader keeps reporting that it is asleep.
 
 use super::heartbeats::{has_committed_all, is_up_to_date};
 use crate::host::Host;
@@ -7,18 +8,18 @@ use mareedb_ipc::wire::{GroupId, NodeId};
 use mareedb_ipc::world::{Failpoint, failpoint};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// A leader falls asleep after so long without a request.
+/// Time without a request after which a leader sleeps.
 const IDLE_MS: u64 = 2_000;
 
 #[derive(Default)]
 pub(super) struct Idle {
     /// When each partition that this node leads was last used.
     used_at: BTreeMap<GroupId, u64>,
-    /// The nodes that were online at the last look.
+    /// The nodes that were online at the last check.
     online: BTreeSet<NodeId>,
 }
 
-/// Whether a leader has applied all, and has nothing to send to those that are online.
+/// Whether a leader has applied its whole log and has nothing to send to the online members.
 fn has_nothing_to_do(replica: &Replica, online: &BTreeSet<NodeId>) -> bool {
     let status = replica.status();
     let has_all = |id| id == status.id || status.matched.get(&id).copied().flatten() == status.last;
@@ -30,7 +31,7 @@ fn has_nothing_to_do(replica: &Replica, online: &BTreeSet<NodeId>) -> bool {
 }
 
 impl Host {
-    /// The nodes whose reports come, this one among them.
+    /// Returns the nodes that have reported within the lease, including this one.
     pub(super) fn reporting_nodes(&self, now: u64) -> BTreeSet<NodeId> {
         let lease = self.config.cluster.election_timeout_max_ms;
         let members = self.cluster.members().iter().map(|member| member.id);
@@ -70,7 +71,7 @@ impl Host {
         }
         if have_changed {
             idle.online.clone_from(online);
-            // A chain at rest shows who is away, too.
+            // The chain status of a sleeping group must also show which nodes are offline.
             self.tamperlock.poll_at_once();
         }
     }

@@ -1,4 +1,4 @@
-//! Calls of gatewayd and requests of other nodes about chains. Each is a task, and their number is bounded.
+//! Handles chain calls from gatewayd and chain requests from peers. Each runs as a task, with limited concurrency.
 
 use super::super::Host;
 use super::TamperLock;
@@ -14,18 +14,19 @@ use mareedb_ipc::wire::{GroupId, META_GROUP};
 use std::sync::Arc;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-/// Calls of gatewayd that may be open. Each other node may have twice as many, so that those of clients leave room for comparisons.
+/// Maximum number of concurrent calls from gatewayd. Each peer may have twice as many, so that client calls leave
+/// capacity for comparisons.
 pub(super) const CALLS_MAX: usize = 64;
 
 impl TamperLock {
-    /// The place of a call of gatewayd; `None`: too many are open.
+    /// Acquires a permit for a call from gatewayd. Returns `None` if too many calls are in flight.
     pub(crate) fn call_permit(&self) -> Option<OwnedSemaphorePermit> {
         self.calls.clone().try_acquire_owned().ok()
     }
 }
 
 impl Host {
-    /// The place of a request of the member at `addr`; `None`: it has too many open.
+    /// Acquires a permit for a request from the member at `addr`. Returns `None` if it has too many in flight.
     pub(crate) fn request_permit(&mut self, addr: &str) -> Option<OwnedSemaphorePermit> {
         let all = &mut self.tamperlock.requests;
         all.retain(|_, permits| permits.available_permits() < 2 * CALLS_MAX);
@@ -35,18 +36,18 @@ impl Host {
 
     pub(crate) fn chain_called(&self, call: Call, group: GroupId, request: ChainCall) {
         let Some(group) = self.chain_group(group) else {
-            let why = ChainError::NotReady("this node is no member of a cluster".into());
+            let why = ChainError::NotReady("this node is not a member of a cluster".into());
             return self.replies.chain(call, Err(why));
         };
         let Some(permit) = self.tamperlock.call_permit() else {
             return self.replies.chain(call, Err(ChainError::Overloaded));
         };
-        // TL-7: only the rows say who signs for a partition.
+        // TL-7: only the metadata determines who signs for a partition.
         if self.bft.is_none()
             && self.cluster.rows().is_none()
             && matches!(request, ChainCall::Checkpoint { .. } | ChainCall::Receipt { .. })
         {
-            let why = ChainError::NotReady("this node has not read who the members are".into());
+            let why = ChainError::NotReady("this node has not loaded the cluster membership yet".into());
             return self.replies.chain(call, Err(why));
         }
         let placed = self.as_in_rows(group.id, &group);
@@ -58,7 +59,8 @@ impl Host {
         });
     }
 
-    /// A partition as the rows have it, also one that is not here. All but its replicas is taken from `like`.
+    /// Builds a partition's group from the metadata, even if it has no local replica. All fields except the id and
+    /// members are copied from `like`.
     fn as_in_rows(&self, id: GroupId, like: &Group) -> Option<Group> {
         let replicas = &self.cluster.rows()?.partitions.get(&id)?.replicas;
         let members = replicas.iter().map(|replica| Member {
@@ -72,10 +74,10 @@ impl Host {
         Some(Group { id, members: members.collect(), ..like.clone() })
     }
 
-    /// Answers a member at `addr`, also while the group restarts.
+    /// Serves a request from the member at `addr`, even while the group is restarting.
     pub(crate) fn chain_requested(&mut self, addr: &str, route: Route, call: u64, request: ChainRequest) {
         let group = self.chain_group(route.group);
-        // FORM-2, RAFT-5
+        // FORM-2, RAFT-5: the request must be addressed to this cluster and this replica.
         let group = group.filter(|group| group.route_to(group.me).to == route.to);
         let group = group.filter(|group| group.cluster == route.cluster);
         let group = match &request {
@@ -90,8 +92,8 @@ impl Host {
             let way = way_of(&rpc, &addr, &request);
             let response = match (group, permit) {
                 (Some(group), Some(_permit)) => serve::request(&group, request).await,
-                (Some(_), None) => Err("too many requests wait".into()),
-                (None, _) => Err("that replica is not here".into()),
+                (Some(_), None) => Err("too many requests are in flight".into()),
+                (None, _) => Err("the node does not host the requested replica".into()),
             };
             #[cfg(any(feature = "faults", feature = "simulation"))]
             let response = response.map(|response| crate::bft::byzantine::respond(lie, response));

@@ -1,4 +1,4 @@
-//! What this node knows of one group's chain: its own replica's status, the others' reports, and what comparing them has found.
+//! Tracks one group's chain: the local replica's status, the other replicas' reports, and the comparison results.
 
 use crate::messages::tamperlock::ChainReport;
 use crate::tamperlock::{Group, Member, Tree, seals};
@@ -8,30 +8,30 @@ use mareedb_ipc::wire::tamperlock::{Agreement, ChainState, ChainStatus, ChainVie
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
-/// A report, and the result of a comparison, count for so long: three reports may be lost.
+/// How long a report or comparison result stays valid. This tolerates three lost reports.
 const FRESH_MS: u64 = 3_500;
-/// A replica is behind if it lacks leaves that another one had so long ago.
+/// A replica is behind if it is missing leaves that another replica already had this long ago.
 const BEHIND_MS: u64 = 3_000;
 
-/// A replica by its reports.
+/// The state of a replica according to its reports.
 struct Heard {
     report: Arc<ChainReport>,
     at: u64,
-    /// A head that waits until this replica's chain has reached it: under load the newest one may always be ahead.
+    /// A head to compare once the local chain reaches it. Under load, the newest head may always be ahead.
     pending: Option<Head>,
-    /// When a head of it was last found in this replica's chain.
+    /// When one of the replica's heads last matched the local chain.
     equal_at: Option<u64>,
 }
 
 #[derive(Default)]
 pub(super) struct Watch {
-    /// As storaged has last reported it.
+    /// The status that storaged last reported.
     pub(super) status: Option<ChainStatus>,
-    /// This node, too.
+    /// The reported state of each replica, including the local one.
     heard: BTreeMap<NodeId, Heard>,
-    /// What the last comparison of chains has found.
+    /// The mismatch found by the last chain comparison, if any.
     chain_mismatch: Option<Mismatch>,
-    /// The largest size that any replica had, at some times in the last seconds.
+    /// Timestamped samples of the largest chain size among the replicas, covering the last few seconds.
     sizes: VecDeque<(u64, u64)>,
 }
 
@@ -40,13 +40,14 @@ impl Watch {
         self.status.as_ref()?.chain.as_ref()
     }
 
-    /// A replica's report, unless that is old.
+    /// Returns a replica's report unless it has expired.
     pub(super) fn report_of(&self, node: NodeId, now: u64) -> Option<Arc<ChainReport>> {
         let heard = self.heard.get(&node)?;
         (now.saturating_sub(heard.at) <= FRESH_MS).then(|| heard.report.clone())
     }
 
-    /// Lets the reports of nodes that are there count on, and what comparing them has found: they send none while the group sleeps.
+    /// Extends the validity of the reports and comparison results of online nodes, which send no reports while the
+    /// group sleeps.
     pub(super) fn keep_fresh(&mut self, is_there: impl Fn(NodeId) -> bool, now: u64) {
         for (_, heard) in self.heard.iter_mut().filter(|(node, _)| is_there(**node)) {
             let is_fresh = |at: &u64| now.saturating_sub(*at) <= FRESH_MS;
@@ -62,7 +63,7 @@ impl Watch {
         Some(&self.heard.get(&node)?.report)
     }
 
-    /// The voters by the replica that serves and has come furthest.
+    /// Returns the voters according to the most advanced healthy replica.
     pub(super) fn reported_voters(&self) -> &[NodeId] {
         let reports = self.heard.values().map(|heard| &heard.report);
         let known = reports.filter(|report| !report.voters.is_empty());
@@ -81,7 +82,7 @@ impl Watch {
         self.heard.insert(node, heard);
     }
 
-    /// Forgets nodes that have no replica any more, and notes how far the others are.
+    /// Forgets nodes that no longer have a replica, and samples the progress of the others.
     pub(super) fn look_at(&mut self, members: &[Member], liars: usize, now: u64) {
         self.heard.retain(|node, heard| {
             now.saturating_sub(heard.at) <= FRESH_MS || members.iter().any(|member| member.node == *node)
@@ -89,14 +90,14 @@ impl Watch {
         let heads = members.iter().filter_map(|it| it.sound_report()?.head.as_ref());
         let mut sizes: Vec<u64> = heads.map(|signed| signed.head.size).collect();
         sizes.sort_unstable();
-        // The largest one that an honest replica has reached.
+        // Use the largest size that an honest replica has reached.
         self.sizes.push_back((now, sizes.into_iter().nth_back(liars).unwrap_or(0)));
         while self.sizes.get(1).is_some_and(|(at, _)| now.saturating_sub(*at) >= BEHIND_MS) {
             self.sizes.pop_front();
         }
     }
 
-    /// For each other replica that serves, the newest head that this chain has reached.
+    /// Returns, for every other healthy replica, its newest head that the local chain has reached.
     pub(super) fn heads_to_compare(&mut self, group: &Group, size: u64) -> Vec<(NodeId, Head)> {
         let mut heads = Vec::new();
         for member in group.others() {
@@ -121,7 +122,7 @@ impl Watch {
         }
     }
 
-    /// Where the replicas that serve differ, as this one has found it.
+    /// Returns the mismatch among the serving replicas that this replica has detected, if any.
     pub(super) fn mismatch(&self, members: &[Member]) -> Option<Mismatch> {
         if self.status.as_ref()?.standing.quarantine.is_some() {
             return None;
@@ -130,13 +131,13 @@ impl Watch {
             let report = self.last_report_of(*node);
             report.is_none_or(ChainReport::is_sound)
         };
-        // It is settled once the odd replicas are in quarantine.
+        // A mismatch is resolved once the divergent replicas are in quarantine.
         let in_chain = self.chain_mismatch.clone();
         let in_chain = in_chain.filter(|found| found.nodes.iter().any(serves));
         in_chain.or_else(|| seals::mismatch(members, self.chain()?.seal?))
     }
 
-    /// This replica's report. `None`: the group has no chain.
+    /// Builds the local replica's report. Returns `None` if the group has no chain.
     pub(super) fn own_report(&self, group: &Group, healing: Option<Healing>) -> Option<ChainReport> {
         let status = self.status.as_ref()?;
         if status.chain.is_none() && status.standing.quarantine.is_none() {
@@ -171,7 +172,7 @@ impl Watch {
         };
         let earlier = self.sizes.front().filter(|(at, _)| now.saturating_sub(*at) >= BEHIND_MS);
         let equal_at = self.heard.get(&member.node).and_then(|it| it.equal_at);
-        // A replica in quarantine compares nothing: it goes by what the others find.
+        // A quarantined replica makes no comparisons and relies on the results of the others.
         let is_compared = member.node == group.me
             || equal_at.is_some_and(|at| now.saturating_sub(at) <= FRESH_MS)
             || !odd.is_empty()
@@ -187,16 +188,16 @@ impl Watch {
         }
     }
 
-    /// What gatewayd shows. `None`: the group has no chain.
+    /// Builds the chain view for gatewayd. Returns `None` if the group has no chain.
     pub(super) fn view(&self, group: &Group, now: u64) -> Option<ChainView> {
         let own = self.last_report_of(group.me)?;
-        // A replica that is behind, or in quarantine, cannot find it itself.
+        // A lagging or quarantined replica cannot detect a mismatch itself.
         let reports = group.others().filter_map(Member::sound_report);
         let is_open = |found: &Mismatch| {
             let mut odd = found.nodes.iter().map(|node| self.last_report_of(*node));
             odd.any(|report| report.is_none_or(ChainReport::is_sound))
         };
-        // Liars could claim one.
+        // Byzantine nodes could report a false mismatch.
         let reported = reports.filter_map(|report| report.mismatch.clone().filter(is_open)).nth(group.liars);
         let mismatch = own.mismatch.clone().or(reported);
         let odd = mismatch.as_ref().map_or(&[][..], |found| &found.nodes);

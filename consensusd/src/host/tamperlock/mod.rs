@@ -1,5 +1,5 @@
-//! Runs TamperLock ([`crate::tamperlock`]): once a second each replica's chain is read from storaged, reported to the others and compared with
-//! theirs. What follows from it is carried out: quarantine, confirmation, the next seal, a rebuild.
+//! Drives TamperLock ([`crate::tamperlock`]). Once a second, each replica's chain is read from storaged, reported to
+//! the peers and compared with theirs. The result can trigger a quarantine, a confirmation, a new seal or a rebuild.
 
 mod calls;
 mod chain_monitor;
@@ -31,23 +31,24 @@ use std::sync::Arc;
 use tokio::sync::Semaphore;
 
 const POLL_MS: u64 = 1_000;
-/// The same for a sleeping group, after so many polls in which its replicas have compared what they have.
+/// Poll interval for a sleeping group. It applies after [`POLLS_ASLEEP`] regular polls, in which the replicas compare
+/// their chains.
 const ASLEEP_POLL_MS: u64 = 60_000;
 const POLLS_ASLEEP: u32 = 3;
-/// Chains in one message to gatewayd.
+/// Maximum number of chain views in one message to gatewayd.
 const VIEWS_MAX: usize = 64;
-/// A new cluster takes no writes for so long at most, until its chain has begun.
+/// Maximum time for which a new cluster holds back writes until its chain starts.
 const FIRST_LEAF_MS: u64 = 8_000;
-/// That needs all members: it waits only so long if one is down.
+/// The shorter limit that applies while a member is down, since starting the chain requires all members.
 const FIRST_LEAF_WITHOUT_ALL_MS: u64 = 2_000;
 
-/// Bytes of the largest report that is taken.
+/// Maximum size of an accepted report.
 const REPORT_BYTES_MAX: usize = 16 << 10;
 
 /// The result of a task for one group.
 pub(super) enum ChainEvent {
     Status(Result<Box<ChainStatus>, String>),
-    /// With the tree that was compared.
+    /// The result of a comparison, with the id of the tree that was compared.
     Compared(u64, Compared),
     Pulled(Result<SnapshotMeta, String>),
     Finished(Result<(), String>),
@@ -55,26 +56,26 @@ pub(super) enum ChainEvent {
     Sealed,
 }
 
-/// One group's part.
+/// The TamperLock state of one group.
 #[derive(Default)]
 struct Chain {
     watch: Watch,
     rebuild: Rebuild,
     poll: Timer,
     is_polling: bool,
-    /// Polls since the group has fallen asleep.
+    /// Number of polls since the group went to sleep.
     polls_asleep: u32,
     rest: Timer,
     is_comparing: bool,
     is_changing_standing: bool,
     is_proposing_seal: bool,
-    /// Whether a report has come since the last look.
+    /// Whether a report has arrived since the last evaluation.
     has_news: bool,
     seal_age: SealAge,
     seal: Timer,
-    /// Seals in a row that were due again.
+    /// Number of consecutive seals that had to be repeated.
     repeated_seals: u32,
-    /// Until when they count as in a row.
+    /// The deadline until which a repeated seal counts as consecutive.
     seal_series: Timer,
 }
 
@@ -83,7 +84,8 @@ impl Chain {
         self.watch.status.as_ref()?.standing.quarantine.as_ref()
     }
 
-    /// Whether a poll that is due is left out: nothing changes while the group sleeps, and storaged says when it finds damage.
+    /// Returns whether to skip a due poll. Nothing changes while the group sleeps, and storaged reports corruption
+    /// itself.
     fn rests(&mut self, is_asleep: bool, now: u64) -> bool {
         self.polls_asleep =
             if is_asleep && self.quarantine().is_none() { self.polls_asleep.saturating_add(1) } else { 0 };
@@ -96,15 +98,16 @@ impl Chain {
 
 pub(super) struct TamperLock {
     chains: BTreeMap<GroupId, Chain>,
-    /// The groups whose last status has a quarantine.
+    /// The groups whose local replica is in quarantine according to its last status.
     quarantined: BTreeSet<GroupId>,
-    /// When this process has begun the logs of a new cluster.
+    /// When this process initialised the logs of a new cluster.
     formed_at: Option<u64>,
-    /// Where the reports of each node have come from. A node whose meta replica is in quarantine has no rows that say it.
+    /// The source address of each node's reports. With a quarantined meta replica, there is no metadata to look it up
+    /// in.
     addrs: BTreeMap<NodeId, String>,
     sent: BTreeMap<GroupId, ChainView>,
     calls: Arc<Semaphore>,
-    /// By the member that asks, so that none keeps the others out.
+    /// Request permits per member, so that no member can starve the others.
     requests: BTreeMap<String, Arc<Semaphore>>,
 }
 
@@ -152,7 +155,7 @@ impl TamperLock {
         self.quarantined.remove(&group);
     }
 
-    /// To be called when this node begins the logs of a new cluster.
+    /// Starts holding back writes until the chain starts. Call this when initialising the logs of a new cluster.
     pub(super) fn await_first_leaf(&mut self, now: u64) {
         self.formed_at = Some(now);
     }
@@ -166,22 +169,23 @@ impl TamperLock {
         self.chains.get(&group)?.watch.status.as_ref()
     }
 
-    /// Whether storaged has reported a chain of a group.
+    /// Whether storaged has reported a chain for a group.
     pub(super) fn has_chain(&self, group: GroupId) -> bool {
         self.status(group).is_some_and(|status| status.chain.is_some())
     }
 
-    /// Whether this node's replica of a group computes a seal.
+    /// Whether this node's replica of a group is computing a seal.
     pub(super) fn is_sealing(&self, group: GroupId) -> bool {
         self.status(group).is_some_and(|status| status.is_sealing)
     }
 
-    /// Whether the validator is to replace this node's replica of a group now.
+    /// Whether the validator should now replace this node's replica of a group with a snapshot.
     pub(super) fn wants_copy(&self, group: GroupId) -> bool {
         self.chains.get(&group).is_some_and(|chain| chain.rebuild.wants_copy)
     }
 
-    /// Whether a node has signed the same last seal as this one. `None`: the two are of different sizes, and the next one shows it.
+    /// Whether `node` has signed the same latest seal as this node. Returns `None` if the seals differ in size, in
+    /// which case the next seal decides.
     pub(super) fn has_own_seal(&self, group: GroupId, node: NodeId) -> Option<bool> {
         let Some(report) = self.chains.get(&group)?.watch.last_report_of(node).filter(|it| !it.is_sealing) else {
             return Some(false);
@@ -190,7 +194,7 @@ impl TamperLock {
         (own.size == other.size).then_some(own == other)
     }
 
-    /// The first quarantine of any replica of this node.
+    /// Returns the quarantine of this node's first quarantined replica, if any.
     pub(super) fn any_quarantine(&self) -> Option<&Quarantine> {
         self.quarantine(*self.quarantined.first()?)
     }
@@ -200,13 +204,13 @@ impl TamperLock {
         self.quarantined.last() >= Some(&FIRST_DATA_GROUP)
     }
 
-    /// Whether a node's last report says that its replica of a group is in quarantine.
+    /// Whether a node's replica of a group is in quarantine according to its last report.
     pub(super) fn is_quarantined_in(&self, group: GroupId, node: NodeId) -> bool {
         let report = self.chains.get(&group).and_then(|chain| chain.watch.last_report_of(node));
         report.is_some_and(|report| !report.is_sound())
     }
 
-    /// Whether a node's last report says that one of its replicas is in quarantine.
+    /// Whether any of a node's replicas is in quarantine according to its last reports.
     pub(super) fn is_quarantined(&self, node: NodeId) -> bool {
         let chains = self.chains.values();
         let mut reports = chains.filter_map(|chain| chain.watch.last_report_of(node));
@@ -215,7 +219,8 @@ impl TamperLock {
 }
 
 impl Host {
-    /// Whether this cluster is new, and its chain about to begin: clients' writes wait, so that it has all of them.
+    /// Whether this is a new cluster whose chain is about to start. Client writes wait, so that the chain covers them
+    /// all.
     pub(super) fn awaits_first_leaf(&self) -> bool {
         let data = self.tamperlock.chains.get(&FIRST_DATA_GROUP);
         let has_begun = data.is_some_and(|data| data.watch.chain().is_some());
@@ -229,7 +234,8 @@ impl Host {
         {
             return false;
         }
-        // With a node or a directory of an earlier release it begins when an operator says so.
+        // If a node or data directory is from an earlier release, the chain starts when an operator finalizes the
+        // upgrade.
         let is_old = |addr: &String| {
             self.peers.get(addr).is_some_and(|peer| {
                 let (hello, report) = (peer.hello.as_ref(), peer.report.as_ref());
@@ -241,7 +247,7 @@ impl Host {
         own.is_none_or(|own| own.first_level >= CHAIN_LEVEL) && !self.member_addrs().iter().any(is_old)
     }
 
-    /// A group as this node knows it now. `None`: there is no such group, or this node is no member.
+    /// Returns this node's current view of a group, or `None` if the group is unknown or this node is not a member.
     fn chain_group(&self, id: GroupId) -> Option<Group> {
         let bootstrap = self.cluster.bootstrap()?;
         let (watch, me) = (&self.tamperlock.chains.get(&id)?.watch, bootstrap.my_id()?);
@@ -252,7 +258,7 @@ impl Host {
         } else if self.bft.is_some() {
             return None;
         }
-        // The group restarts, or its tree cannot be opened.
+        // The group is restarting, or its tree cannot be opened.
         if nodes.is_empty() {
             nodes.extend(watch.reported_voters().iter().map(|it| (*it, (None, true))));
             if !nodes.is_empty() {
@@ -281,7 +287,7 @@ impl Host {
         })
     }
 
-    /// The ids of a group's replicas by their nodes, as far as its row has them.
+    /// Returns a group's replica ids by node, as far as its partition record lists them.
     fn replica_ids(&self, group: GroupId, me: NodeId) -> BTreeMap<NodeId, mareedb_ipc::wire::ReplicaId> {
         let row = self.cluster.rows().and_then(|rows| rows.partitions.get(&group));
         let named = row.iter().flat_map(|row| &row.replicas).map(|it| (it.node, it.id));
@@ -298,7 +304,8 @@ impl Host {
         member.map_or_else(|| node.to_string(), |member| member.facts.name.clone())
     }
 
-    /// The key in a node's row. Before this node has read one, the key that the other reports.
+    /// Returns the public key in a node's member record. Until that is available, returns the key that the node
+    /// reports.
     fn public_key_of(&self, node: NodeId) -> Option<Bytes> {
         let row = self.cluster.rows().and_then(|rows| rows.nodes.get(&node));
         if let Some(row) = row.filter(|row| !row.public_key.is_empty()) {
@@ -311,11 +318,11 @@ impl Host {
         Some(peer.report.as_ref()?.public_key.clone())
     }
 
-    /// Asks storaged when that is due, and looks at the reports that have come.
+    /// Polls storaged when due, and evaluates newly received reports.
     pub(super) fn watch_chains(&mut self, now: u64) {
         let bootstrap = self.cluster.bootstrap();
         if bootstrap.is_none_or(|bootstrap| bootstrap.saved_level() < CHAIN_LEVEL) {
-            // A node that was removed knows nothing of the others any more.
+            // A removed node no longer has any information about the other replicas.
             if !std::mem::take(&mut self.tamperlock.sent).is_empty() {
                 self.replies.send(&FromConsensus::ChainsKept(Vec::new()));
             }
@@ -339,7 +346,7 @@ impl Host {
             }
         }
         if self.tamperlock.any_quarantine().is_some() {
-            // It depends on how long the group has had no leader.
+            // Candidacy depends on how long the group has been without a leader.
             self.update_candidacy();
         }
     }
@@ -354,7 +361,7 @@ impl Host {
 
     pub(super) fn chain_event(&mut self, id: GroupId, event: ChainEvent) {
         let now = self.now();
-        // Its replica may have been dropped.
+        // The replica may have been dropped.
         let Some(chain) = self.tamperlock.chains.get_mut(&id) else {
             return;
         };
@@ -363,7 +370,7 @@ impl Host {
                 chain.is_polling = false;
                 match status {
                     Ok(status) => self.take_chain_status(id, *status),
-                    Err(why) => tracing::debug!(group = %id, why, "the chain is not read"),
+                    Err(why) => tracing::debug!(group = %id, why, "failed to read the chain status"),
                 }
             }
             ChainEvent::Compared(tree, Compared { equal, mismatch }) => {
@@ -406,7 +413,7 @@ impl Host {
         if is_quarantined != was_quarantined {
             self.update_candidacy();
             self.announcer.ping_at_once();
-            // One that an operator has released applies what it has left out.
+            // A replica that an operator released from quarantine must apply the entries that it skipped.
             if let Some(group) = self.group(id) {
                 group.apply_again();
             }
@@ -428,11 +435,11 @@ impl Host {
         });
     }
 
-    /// Takes a member's report.
+    /// Handles a member's chain report.
     pub(super) fn chain_reported(&mut self, (node, addr): (NodeId, &str), bytes: &[u8], now: u64) {
         let report = ChainReport::decode(&bytes[..bytes.len().min(REPORT_BYTES_MAX)]);
         let Ok(mut report) = report else {
-            return tracing::warn!(%node, "a report of a chain is dropped");
+            return tracing::warn!(%node, "dropping a malformed chain report");
         };
         let id = report.group;
         let Some(chain) = self.tamperlock.chains.get(&id) else {
@@ -442,7 +449,7 @@ impl Host {
             return;
         }
         self.tamperlock.addrs.insert(node, addr.to_owned());
-        // TL-2: a seal counts only with its signature.
+        // TL-2: a seal counts only if its signature is valid.
         let known = chain.watch.last_report_of(node).map(|last| &last.seal);
         if known != Some(&report.seal) {
             let key = self.public_key_of(node).unwrap_or_default();
@@ -455,7 +462,7 @@ impl Host {
         chain.has_news = true;
     }
 
-    /// Does what follows from the status and the reports. `is_due`: this replica's report is sent also if it has not changed.
+    /// Acts on the local status and the peers' reports. If `is_due`, the local report is sent even if it is unchanged.
     fn look_at_chain(&mut self, id: GroupId, is_due: bool) {
         let now = self.now();
         let status = self.tamperlock.chain(id).watch.status.clone();
@@ -474,13 +481,13 @@ impl Host {
         if let Some(found) = &report.mismatch
             && last.is_none_or(|last| last.mismatch != report.mismatch)
         {
-            tracing::error!(group = %id, nodes = ?found.nodes, has_majority = found.has_majority, "CHAIN_MISMATCH: copies differ {}", found.difference);
+            tracing::error!(group = %id, nodes = ?found.nodes, has_majority = found.has_majority, "CHAIN_MISMATCH: replicas differ {}", found.difference);
         }
         let is_due = is_due || last != Some(&report);
         watch.take_report(group.me, report.clone(), now);
         if is_due {
             let frame = Frame::Chain(report.encode());
-            // A partition with a row concerns the nodes that have it.
+            // A partition with a record is reported only to the nodes that host it.
             let mut addrs =
                 if self.groups.have_rows() && !id.is_meta() { Default::default() } else { self.member_addrs() };
             addrs.extend(group.others().map(|member| member.addr.clone()));
@@ -495,7 +502,8 @@ impl Host {
         self.send_chain_view(&group, now);
     }
 
-    /// To a gatewayd that has started, before the view: else it would take the chains for off.
+    /// Resends the chain views to a restarted gatewayd. They must precede the cluster view, or gatewayd would assume
+    /// that chains are disabled.
     pub(super) fn send_chains_again(&self) {
         let sent: Vec<ChainView> = self.tamperlock.sent.values().cloned().collect();
         for views in sent.chunks(VIEWS_MAX) {

@@ -1,4 +1,5 @@
-//! Rebuilds this node's replica while it is in quarantine: pulls a copy, ends the group for one manifest record, and starts it again.
+//! Rebuilds a quarantined local replica: fetches a snapshot, stops the group to write one manifest record, and restarts
+//! it.
 
 use super::super::Host;
 use super::super::events::Event;
@@ -16,24 +17,24 @@ use mareedb_ipc::wire::tamperlock::Healing;
 use mareedb_ipc::world::wall_ms;
 use std::sync::Arc;
 
-/// Partitions that a node rebuilds at once: each takes memory in storaged.
+/// Maximum number of partitions that a node rebuilds concurrently. Each rebuild uses memory in storaged.
 const PULLS_MAX: usize = 4;
-/// The pause after a copy that has failed: it doubles from the first to the second.
+/// Initial and maximum delay of the exponential backoff after a failed fetch.
 const PAUSE_MS: (u64, u64) = (1_000, 60_000);
-/// After so many copies that have failed an operator is called. The attempts go on.
+/// Number of failed fetches after which an operator is alerted. Retries continue.
 const FAILURES_MAX: u32 = 5;
 
 #[derive(Default)]
 pub(super) struct Rebuild {
     pull: Option<Arc<Pull>>,
-    /// The quarantine of the last copy, with the operator's order in it.
+    /// The quarantine that the last fetch was for, including the operator's order.
     quarantine: Option<Quarantine>,
-    /// Copies that have failed for it. Each next one comes from another node.
+    /// Number of failed fetches for this quarantine. Each retry uses a different source.
     failures: u32,
-    /// Why the last one did.
+    /// The error of the last failed fetch.
     failure: String,
     retry: Timer,
-    /// In BFT mode, where the validator gets the copy: whether it is to.
+    /// Whether the validator should fetch a snapshot. Used only in BFT mode.
     pub(super) wants_copy: bool,
 }
 
@@ -52,26 +53,27 @@ impl Rebuild {
         self.failure = why;
     }
 
-    /// A new order begins without the failures and the pause of the one before.
+    /// Resets the failure count and backoff if the quarantine or the operator's order has changed.
     fn follow(&mut self, quarantine: &Quarantine) {
         if self.quarantine.as_ref() != Some(quarantine) {
             *self = Rebuild { quarantine: Some(quarantine.clone()), ..Rebuild::default() };
         }
     }
 
-    /// What it says between two copies.
+    /// Returns the status to report between two fetches.
     fn pause(&self) -> Healing {
         let (count, why) = (self.failures, &self.failure);
         match count {
-            0 => Healing::Waiting("its new copy starts".into()),
-            1..FAILURES_MAX => Healing::Waiting(format!("the last copy failed: {why}")),
-            _ => Healing::NeedsOperator(format!("{count} copies have failed, the last one: {why}")),
+            0 => Healing::Waiting("the rebuilt replica is starting".into()),
+            1..FAILURES_MAX => Healing::Waiting(format!("the last snapshot transfer failed: {why}")),
+            _ => Healing::NeedsOperator(format!("{count} snapshot transfers failed; last error: {why}")),
         }
     }
 }
 
 impl Host {
-    /// Takes the next step for a replica with this standing. Returns what it does about its quarantine; `None`: it is in none.
+    /// Advances the rebuild of a replica with the given integrity status. Returns the rebuild status, or `None` if the
+    /// replica is not in quarantine.
     pub(super) fn heal(&mut self, group: &Group, standing: &Standing, now: u64) -> Option<Healing> {
         if let Some(healing) = self.validator().map(Validator::healing) {
             let check = |quarantine| healing::check_among_validators(&group.members, (standing, quarantine), wall_ms());
@@ -80,13 +82,13 @@ impl Host {
             return Some(may_heal?.err().unwrap_or(healing));
         }
         let replica = self.groups.get(group.id).cloned();
-        // A log that nothing purges must not fill the disk.
+        // The log is not purged during a quarantine, and must not fill the disk.
         let has_room = replica.as_ref().is_some_and(|it| !self.is_log_full(it));
         let is_pulled = |id: &&GroupId| self.tamperlock.chains.get(id).is_some_and(|it| it.rebuild.pull.is_some());
         let may_begin = group.id.is_meta() || self.tamperlock.quarantined.iter().filter(is_pulled).count() < PULLS_MAX;
         let rebuild = &mut self.tamperlock.chain(group.id).rebuild;
         if let Some(pull) = &rebuild.pull {
-            // The quarantine has ended, or an operator has named another source.
+            // The quarantine was lifted, or an operator chose another source.
             if Some(&pull.quarantine) != standing.quarantine.as_ref() {
                 pull.cancel();
             }
@@ -103,10 +105,11 @@ impl Host {
             return None;
         };
         let Some(replica) = replica else {
-            return Some(Healing::Waiting("its group starts".into()));
+            return Some(Healing::Waiting("the replica's group is starting".into()));
         };
         let sources = healing::sources(&group.members, group.me, (standing, quarantine), wall_ms());
-        // TL-5: a leader's snapshot is a copy, too. It goes on between two pulls: where the leader has purged what the log lacks, nothing else helps.
+        // TL-5: a snapshot from the leader also replaces the state. It stays allowed between fetches, because it is the
+        // only option once the leader has purged entries that the local log is missing.
         let snapshots = match quarantine.order.and_then(|order| order.from) {
             _ if sources.is_err() => Snapshots::None,
             Some(source) => Snapshots::Of(group.route_to(source).to),
@@ -119,13 +122,13 @@ impl Host {
         let sources = match sources {
             Ok(_) if !is_due => return Some(rebuild.pause()),
             Ok(_) if !may_begin => {
-                return Some(Healing::Waiting("other partitions are rebuilt first".into()));
+                return Some(Healing::Waiting("other partitions are being rebuilt first".into()));
             }
             Ok(sources) => sources,
             Err(waits) => return Some(waits),
         };
         let from = sources[attempt % sources.len()];
-        tracing::warn!(group = %group.id, %from, "a rebuild of this node's copy begins");
+        tracing::warn!(group = %group.id, %from, "rebuilding the local replica");
         let pull = Pull::new(from, quarantine.clone());
         self.tamperlock.chain(group.id).rebuild.pull = Some(pull.clone());
         let group = group.clone();
@@ -136,19 +139,20 @@ impl Host {
         Some(Healing::Copying { from, bytes: 0 })
     }
 
-    /// The state may go back, which raft does not allow: so the group ends, and starts again from what storaged has then.
+    /// Installs a fetched snapshot. The state may move backwards, which Raft does not allow, so the group is stopped
+    /// and restarted from storaged's new state.
     pub(super) fn pulled(&mut self, group: GroupId, pulled: Result<SnapshotMeta, String>) {
         let Some(pull) = self.tamperlock.chain(group).rebuild.pull.clone() else {
             return;
         };
         let ended = pull.check_wanted().and(pulled).and_then(|pulled| {
             let replica = self.groups.remove(group);
-            Ok((pulled, replica.ok_or("its group is starting")?))
+            Ok((pulled, replica.ok_or("the replica's group is starting")?))
         });
         let (meta, replica) = match ended {
             Ok(ended) => ended,
             Err(why) => {
-                // It takes as much room as the data.
+                // The snapshot occupies as much disk space as the data.
                 let snapshot = pull.install;
                 self.link.request_later(StorageRequest::CloseSnapshot { snapshot });
                 return self.rebuild_ended(group, Err(why));
@@ -172,12 +176,12 @@ impl Host {
         let is_wanted = rebuild.pull.take().is_some_and(|it| it.check_wanted().is_ok());
         match result {
             Ok(()) => {
-                tracing::warn!(%group, "this node's copy is rebuilt, and serves again");
-                // Until storaged has reported that the quarantine is over.
+                tracing::warn!(%group, "the local replica is rebuilt and serving again");
+                // Wait for storaged to report that the quarantine is over.
                 rebuild.retry.start(now, PAUSE_MS.0);
             }
             Err(why) if is_wanted => {
-                tracing::warn!(%group, why, "a copy for the rebuild has failed; another one follows");
+                tracing::warn!(%group, why, "the snapshot transfer for a rebuild failed; will retry");
                 rebuild.fail(why, now);
             }
             Err(_) => {}
@@ -198,9 +202,9 @@ mod tests {
         for _ in 0..FAILURES_MAX {
             rebuild.follow(&quarantine);
             assert!(matches!(rebuild.pause(), Healing::Waiting(_)));
-            rebuild.fail("no room".into(), 0);
+            rebuild.fail("no space".into(), 0);
         }
-        let why = "5 copies have failed, the last one: no room";
+        let why = "5 snapshot transfers failed; last error: no space";
         assert_eq!(rebuild.pause(), Healing::NeedsOperator(why.into()));
         assert!(!rebuild.retry.is_due(0));
         quarantine.order = Some(RebuildOrder { from: None });

@@ -1,4 +1,4 @@
-//! Proposes seals, and acts on what they show: a quarantine, a confirmation, and a new replica's right to vote.
+//! Proposes seals and acts on their results: quarantining or confirming a replica, and allowing a new replica to vote.
 
 use super::ChainEvent;
 use crate::bft::Validator;
@@ -11,14 +11,14 @@ use mareedb_ipc::wire::storage::StorageRequest;
 use mareedb_ipc::wire::tamperlock::{ChainStatus, Mismatch, StandingChange};
 use mareedb_ipc::wire::{GroupId, NodeId};
 
-/// The pause after a seal. It doubles up to the second value while seals are due again and again.
+/// Initial and maximum delay after a seal. The delay doubles while seals keep being repeated.
 const SEAL_PAUSE_MS: (u64, u64) = (1_000, 3_600_000);
 
-/// A process that is younger may lack the reports of the others.
+/// Time after process start during which the peers' reports may still be missing.
 const FIRST_REPORTS_MS: u64 = 3_000;
 
 impl Host {
-    /// Whether a node's replica, which does not vote yet, has to be confirmed first.
+    /// Whether a node's replica must be confirmed by a seal before it can become a voter.
     pub(crate) fn awaits_seal(&self, group: GroupId, node: NodeId) -> bool {
         if self.cluster.bootstrap().is_none_or(|it| it.saved_level() < CHAIN_LEVEL) {
             return false;
@@ -28,7 +28,7 @@ impl Host {
             || self.tamperlock.has_chain(group) && self.chain_group(group).is_some_and(is_awaited)
     }
 
-    /// The members, without the reports of those whose disk does not write: these compute no seal.
+    /// Returns the members, omitting the reports of those with a stalled disk, which cannot compute a seal.
     fn that_write(&self, members: &[Member]) -> Vec<Member> {
         let writes = |member: &Member| !self.peers.is_disk_stalled(&member.addr, self.now());
         members.iter().map(|it| Member { report: it.report.clone().filter(|_| writes(it)), ..it.clone() }).collect()
@@ -51,7 +51,7 @@ impl Host {
         self.events.spawn(async move {
             let request = StorageRequest::ChangeStanding { group: group.id, tree, change };
             if let Err(why) = group.storage(request).await {
-                tracing::warn!(group = %group.id, why, "the standing of this node's copy is not saved");
+                tracing::warn!(group = %group.id, why, "failed to save the integrity status of the local replica");
             }
             Event::Chain(group.id, ChainEvent::StandingChanged)
         });
@@ -64,7 +64,7 @@ impl Host {
             return;
         };
         let is_awaited = self.close_joiners().any(|node| self.tamperlock.has_own_seal(group.id, node).is_none());
-        // A validator goes by its own needs: a liar could claim to compute a seal for ever.
+        // A validator considers only its own report, because a Byzantine node could claim to be sealing forever.
         let mut members = self.that_write(&group.members);
         members.retain(|it| proposals.is_some() || it.node == group.me);
         let interval_ms = self.config.storage.seal_interval_ms;
@@ -81,7 +81,7 @@ impl Host {
             })
         };
         if due.is_none() && proposals.is_some() && members.iter().filter(|it| it.report.is_some()).all(is_confirmed) {
-            // The last one has done its work: the next new replica waits no longer for that.
+            // The last seal has confirmed all replicas, so reset the backoff for the next new replica.
             chain.seal_series.expire();
         }
         let Some(due) = due.filter(|_| is_settled && chain.seal.is_due(now)) else {
@@ -100,7 +100,7 @@ impl Host {
         let id = group.id;
         self.events.spawn(async move {
             if let Err(why) = proposals.seal().await {
-                tracing::debug!(group = %id, %why, "no seal is logged");
+                tracing::debug!(group = %id, %why, "failed to commit a seal");
             }
             Event::Chain(id, ChainEvent::Sealed)
         });

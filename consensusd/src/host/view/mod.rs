@@ -1,4 +1,4 @@
-//! The view: the state of the cluster as this node sees it, for gatewayd.
+//! Builds the cluster view for gatewayd: the state of the cluster as this node sees it.
 
 mod partitions;
 
@@ -21,13 +21,13 @@ use std::collections::BTreeMap;
 pub struct Sources<'a> {
     /// This node's name, ids and addresses.
     pub me: NodeIdentity,
-    /// `None` before storaged has reported this node's records.
+    /// The bootstrap state, or `None` until storaged has reported this node's records.
     pub bootstrap: Option<&'a Bootstrap>,
     /// The members, in the order of their ids.
     pub members: &'a [Member],
-    /// Where they are.
+    /// The members' current addresses.
     pub addresses: &'a Addresses,
-    /// The members' rows, once this node has read them.
+    /// The cluster metadata, once this node has read it.
     pub rows: Option<&'a Rows>,
     /// Whether this node is drained.
     pub draining: bool,
@@ -35,29 +35,29 @@ pub struct Sources<'a> {
     pub waiting: Vec<(String, String)>,
     /// See [`ClusterView::moved`].
     pub moved: Vec<(String, String)>,
-    /// Why this node cannot take part in a cluster.
+    /// The reason why this node cannot participate in a cluster, if any.
     pub refused: Option<&'a Reason>,
     /// The replicas that run on this node.
     pub replicas: &'a BTreeMap<GroupId, Replica>,
-    /// What the leaders of partitions report.
+    /// The reports of the partition leaders.
     pub leaders: &'a Leaders,
     /// State of the other nodes.
     pub peers: &'a Peers,
-    /// EntryAges of log entries, for lags.
+    /// Ages of log entries, used to compute replication lag.
     pub ages: &'a EntryAges,
-    /// Whether all replicas of this node run.
+    /// Whether all of this node's replicas are running.
     pub ready: bool,
     /// See [`ClusterView::quarantine`].
     pub quarantine: Option<String>,
-    /// Whether this node's disk stalls.
+    /// Whether this node's disk is stalled.
     pub disk_stalled: bool,
     /// Whether this node's wall clock is ahead of a majority's.
     pub clock_ahead: bool,
-    /// Round trips to the other nodes.
+    /// Round-trip times to the other nodes.
     pub round_trips: &'a RoundTrips,
-    /// Time between two heartbeats.
+    /// The heartbeat interval.
     pub heartbeat_ms: u64,
-    /// A leader without a quorum for longer is not shown.
+    /// The leader lease. A leader that has had no quorum for longer is not shown.
     pub lease_ms: u64,
     /// Monotonic milliseconds, as in `peers` and `ages`.
     pub now: u64,
@@ -79,13 +79,13 @@ pub fn lags<'a>(replicas: impl Iterator<Item = &'a Replica>, ages: &EntryAges, n
     lags.into_iter().collect()
 }
 
-/// The view at this moment.
+/// Builds the current cluster view.
 pub fn view(sources: &Sources<'_>) -> ClusterView {
     let mut groups: Vec<GroupView> = common(sources).map(|replica| group(sources, replica.group(), replica)).collect();
     let mut are_led = groups.iter().all(|group| group.leader.is_some());
     if let Some(rows) = sources.rows.filter(|rows| !rows.partitions.is_empty()) {
         let partitions = partitions::views(sources, rows);
-        // One that has lost its majority does not take the node from its load balancer.
+        // A single partition without a majority must not take the node out of its load balancer.
         are_led &= partitions.iter().any(|group| group.leader.is_some());
         groups.extend(partitions);
     }
@@ -120,20 +120,21 @@ pub fn view(sources: &Sources<'_>) -> ClusterView {
     }
 }
 
-/// This node's replicas of the groups without a row.
+/// Returns this node's replicas of the groups without a partition record.
 fn common<'a>(sources: &Sources<'a>) -> impl Iterator<Item = &'a Replica> + use<'a> {
     let have_rows = sources.rows.is_some_and(|rows| !rows.partitions.is_empty());
     sources.replicas.range(..=if have_rows { META_GROUP } else { FIRST_DATA_GROUP }).map(|(_, replica)| replica)
 }
 
-/// Whether a replica that leads has had a quorum within the lease: an isolated one still takes itself for the leader.
+/// Whether a leader has had a quorum within the lease. An isolated leader still considers itself the leader.
 pub fn has_quorum(replica: &Replica, status: &Status, lease_ms: u64) -> bool {
     status.quorum_age.is_some_and(|age| age.as_millis() < u128::from(lease_ms))
         || replica.raft().expects_no_responses()
         || status.members.voters().len() <= 1
 }
 
-/// Whether this node was added, and does not have all of the data yet, or has not read the row that says so. Nor has one whose addition was taken back.
+/// Whether this node was added and has not caught up yet, or has not read the record that confirms it. Also true if its
+/// addition was cancelled.
 fn lacks_data(sources: &Sources<'_>) -> bool {
     let row = sources.rows.zip(sources.me.id);
     let row = row.and_then(|(rows, me)| rows.nodes.get(&me));
@@ -147,8 +148,8 @@ fn lacks_data(sources: &Sources<'_>) -> bool {
     is_joining || was_added && lacks_some
 }
 
-/// Whether all members run an executable that knows a higher level than the logs have, and some have run one that does not: a new cluster goes
-/// there by itself.
+/// Whether all members support a higher format level than the cluster uses, and some were upgraded from a release that
+/// did not. A new cluster raises its level automatically.
 fn can_finalize(sources: &Sources<'_>) -> bool {
     let Some(rows) = sources.rows.filter(|rows| rows.cluster.next_level < LEVEL) else {
         return false;
@@ -173,7 +174,7 @@ fn member_view(sources: &Sources<'_>, member: &Member, voters: &[NodeId]) -> Mem
     let now = sources.now;
     let present = sources.addresses.get(member.id);
     let addr = present.as_ref().unwrap_or(&member.facts.addr);
-    // Another node may answer at its address.
+    // The address is empty if a different node responds at the member's address.
     let shown = if addr.is_empty() { &member.facts.addr } else { addr };
     let peer = sources.peers.get(addr);
     let state = sources.rows.and_then(|rows| rows.nodes.get(&member.id));
@@ -208,13 +209,13 @@ fn member_view(sources: &Sources<'_>, member: &Member, voters: &[NodeId]) -> Mem
     }
 }
 
-/// Whether responses to heartbeats may come too late: raft waits for each until the next heartbeat. A fifth of that time is for the nodes
-/// themselves.
+/// Whether heartbeat responses may arrive too late. Raft waits for each response until the next heartbeat, and a fifth
+/// of that time is reserved for processing.
 fn is_slow(round_trip_ms: u64, heartbeat_ms: u64) -> bool {
     round_trip_ms.saturating_mul(5) > heartbeat_ms.saturating_mul(4)
 }
 
-/// Whether a member is online, with a disk that writes.
+/// Whether a member is online with a working disk.
 fn can_acknowledge(sources: &Sources<'_>, place: &Place) -> bool {
     let (peers, now) = (sources.peers, sources.now);
     if Some(place.node) == sources.me.id {
@@ -225,20 +226,20 @@ fn can_acknowledge(sources: &Sources<'_>, place: &Place) -> bool {
     }
 }
 
-/// Whether the latest leader and its term are also raft's, and not only those of the leader hint.
+/// Whether Raft knows the latest leader and term, as opposed to only the leader hint.
 fn is_followed(latest: (Option<ReplicaId>, u64), by_raft: (Option<ReplicaId>, u64)) -> bool {
     latest == by_raft
 }
 
-/// Whether to show a leader. One that only the leader hint names, and this replica does not follow, is shown if a majority of the voters
-/// can follow it. Who gets the data for the first time knows no voters.
+/// Whether to show a leader. A leader known only from the leader hint is shown if a majority of the voters can follow
+/// it. A replica that is receiving its initial data knows no voters.
 fn is_shown(sources: &Sources<'_>, is_followed: bool, voters: &[Option<&Place>]) -> bool {
     let places = voters.iter().flatten();
     let able = places.filter(|place| can_acknowledge(sources, place));
     is_followed || voters.is_empty() || able.count() > voters.len() / 2
 }
 
-/// The address of the leader with its node, by the group's members or, while this replica knows none, by those of the cluster.
+/// Returns the leader's node and address from the group's membership or, while that is unknown, from the cluster's.
 fn leader_at(
     sources: &Sources<'_>,
     group: GroupId,
@@ -260,7 +261,7 @@ fn group(sources: &Sources<'_>, id: GroupId, replica: &Replica) -> GroupView {
     let replicas = members.all().map(|(replica, place)| (replica, place.node, voters.contains(&replica))).collect();
     let (latest, term) =
         replica.latest_leader(&Leadership { state: status.state, leader: status.leader, term: status.term });
-    // The hint may name a later leader, while a stalled disk keeps raft from following that one.
+    // The hint may name a newer leader that Raft cannot follow yet because the disk is stalled.
     let leads = status.leads() && term == status.term;
     let quorum_ok = !leads || has_quorum(replica, &status, sources.lease_ms);
     let is_followed = is_followed((latest, term), (status.leader, status.term));
@@ -389,14 +390,14 @@ mod tests {
     #[test]
     fn a_leader_that_only_the_hint_names_is_shown_if_a_majority_can_follow() {
         let cases: [(Health, &[Health], bool); 8] = [
-            // Its disk stalls, and a single node is left that could acknowledge.
+            // The leader's disk is stalled, so only one node could acknowledge.
             (Sound, &[Stalled, Dead], false),
             (Sound, &[Stalled, Sound], true),
             (Sound, &[Stalled, Stalled], false),
-            // It is this node's own disk that stalls.
+            // This node's own disk is stalled.
             (Stalled, &[Sound, Dead], false),
             (Stalled, &[Sound, Sound], true),
-            // Half of the voters are no majority.
+            // Half of the voters is not a majority.
             (Sound, &[Sound, Dead, Dead], false),
             (Sound, &[Sound, Sound, Dead, Dead], true),
             (Sound, &[], true),
@@ -404,7 +405,7 @@ mod tests {
         for (number, (own, others, expected)) in cases.into_iter().enumerate() {
             let found = is_shown_when(false, own, others);
             assert_eq!(found, expected, "case {number}");
-            assert!(is_shown_when(true, own, others), "case {number}: it follows");
+            assert!(is_shown_when(true, own, others), "case {number}: a followed leader must be shown");
         }
     }
 }

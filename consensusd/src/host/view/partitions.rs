@@ -1,4 +1,5 @@
-//! The partitions in the view: their borders by the rows, their leaders by this node's replicas or by the leaders' reports, whichever is newer.
+//! Builds the partition part of the view. Boundaries come from the metadata. Leaders come from the local replicas or
+//! from the leaders' reports, whichever is newer.
 
 use super::{Sources, group, local};
 use crate::members::{PartitionRow, Role, RowReplica, Rows};
@@ -8,7 +9,8 @@ use mareedb_ipc::wire::lasting::log::KeyRange;
 use mareedb_ipc::wire::partition::PartitionView;
 use mareedb_ipc::wire::view::GroupView;
 
-/// All partitions, in the order of their keys. A pending one counts once it has had a leader: only a split that was made gives it one.
+/// Returns all partitions in key order. A pending partition is included once it has had a leader, which proves that the
+/// split took place.
 pub(super) fn views(sources: &Sources<'_>, rows: &Rows) -> Vec<GroupView> {
     let views = rows.partitions.iter().map(|(id, row)| (row, view(sources, *id, row)));
     let has_had_leader = |view: &GroupView| view.leader.is_some() || sources.leaders.last(view.id).is_some();
@@ -25,7 +27,7 @@ fn view(sources: &Sources<'_>, id: GroupId, row: &PartitionRow) -> GroupView {
     let own = sources.replicas.get(&id);
     let (last, current) = (sources.leaders.last(id), sources.leaders.current(id, sources.now, OFFLINE_MS));
     let votes = |it: &RowReplica| last.map_or(it.role == Role::Voter, |report| report.votes(it.id));
-    // A replica that has left its group, or is new in it, knows less than the leader's report.
+    // A replica that has left its group or has just joined knows less than the leader's report.
     let awake = own.filter(|own| !own.raft().is_asleep()).map(|own| group(sources, id, own));
     let newest = awake.filter(|own| {
         !own.replicas.is_empty()

@@ -1,6 +1,8 @@
-//! The rows of the meta group: what the cluster is meant to be. They are ordinary keys, written by the meta group's leader alone.
+//! The metadata records, which describe the desired state of the cluster. They are ordinary keys in the meta group, and
+//! only its leader writes them.
 //!
-//! A value is a version and a row. Later versions add fields at the end, which earlier ones ignore. Format: docs/formats/rows.md.
+//! Each value is a version followed by a record. Newer versions append fields, which older versions ignore. See
+//! docs/formats/rows.md for the format.
 
 pub(super) mod partition;
 
@@ -22,21 +24,23 @@ const PARTITION: &str = "partition/";
 const PLACEMENT: &str = "placement";
 const PREDECESSORS: &str = "predecessors";
 const VERSION: u8 = 1;
-/// An act is overwritten after so many changes.
+/// Number of metadata changes after which an audit record is overwritten.
 const ACTS: u64 = 10_000;
-/// Replicas of the first members have the numbers of their nodes. Later ones get numbers from here on, none of them twice (RAFT-5).
+/// The first allocated replica number. The initial members' replicas use their node ids. Numbers are never reused
+/// (RAFT-5).
 const FIRST_REPLICA_NUMBER: u32 = 1 << 16;
 
-/// The row `cluster`: what concerns all nodes.
+/// The `cluster` record, which holds the cluster-wide state.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ClusterRow {
-    /// How often the rows were changed. Each change compares this row, so that it follows from the rows as they are (MEM-3).
+    /// Number of metadata changes so far. Every change compares this record, which ensures that it is based on the
+    /// current metadata (MEM-3).
     pub changes: u64,
-    /// The level of all groups' logs, see [`LEVEL`](mareedb_ipc::wire::lasting::command::LEVEL).
+    /// The format level of all groups' logs. See [`LEVEL`](mareedb_ipc::wire::lasting::command::LEVEL).
     pub level: u32,
-    /// The level that the logs are to get; the same while none is being raised.
+    /// The target format level. It equals `level` unless the level is being raised.
     pub next_level: u32,
-    /// The id of the next node. Neither this one nor the next two are ever used again.
+    /// The id of the next node. Node, group and replica ids are never reused.
     pub next_node: NodeId,
     /// The id of the next group.
     pub next_group: u32,
@@ -44,64 +48,64 @@ pub struct ClusterRow {
     pub next_replica: u32,
 }
 
-/// The row `node/ID`.
+/// The `node/ID` record.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeRow {
-    /// The node with its addresses.
+    /// The node's name, incarnation and addresses.
     pub facts: Facts,
-    /// What it is to the cluster.
+    /// The node's membership state.
     pub state: NodeState,
-    /// The public key that it signs with; empty until it has told one.
+    /// The node's public signing key. Empty until the node has reported it.
     pub public_key: Bytes,
-    /// Whether it never votes.
+    /// Whether the node is a permanent learner that never votes.
     pub reads_only: bool,
-    /// The member whose place it takes when it has joined.
+    /// The member that this node replaces once it has joined.
     pub replaces: Option<NodeId>,
-    /// Whether it leaves without being waited for, since it is gone for good.
+    /// Whether the node is permanently lost, so that its removal does not wait for it.
     pub is_lost: bool,
 }
 
 impl NodeRow {
-    /// A node that belongs to the cluster from now on, or is about to.
+    /// Creates the record of a new or joining member.
     pub fn new(facts: Facts, state: NodeState) -> NodeRow {
         NodeRow { facts, state, public_key: Bytes::new(), reads_only: false, replaces: None, is_lost: false }
     }
 
-    /// Whether it may vote now.
+    /// Whether the node is currently eligible to vote.
     pub fn may_vote(&self) -> bool {
         self.state == NodeState::Member && !self.reads_only
     }
 }
 
-/// What a node is to the cluster. Stored: variants are only added at the end.
+/// A node's membership state. This type is stored, so add variants only at the end.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum NodeState {
-    /// It gets its replicas.
+    /// The node is receiving its replicas.
     Joining,
-    /// It belongs to the cluster.
+    /// The node is a full member.
     Member,
-    /// It gives its replicas up.
+    /// The node is giving up its replicas.
     Leaving,
-    /// It belonged to the cluster. Its row stays for ever, and no other node gets its id.
+    /// The node was removed. Its record is kept forever, and its id is never reused.
     Removed,
 }
 
-/// All rows, as one revision of the meta group has them.
+/// All metadata records at one revision of the meta group.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Rows {
-    /// The counters.
+    /// The cluster-wide counters and format levels.
     pub cluster: ClusterRow,
-    /// The nodes.
+    /// The member records.
     pub nodes: BTreeMap<NodeId, NodeRow>,
-    /// The row `licence`: the text that an operator has installed; empty: none has. Only shown.
+    /// The `licence` record: the text that an operator installed, or empty. It is only displayed.
     pub licence: String,
-    /// The row `auth`: users and rights, which only gateways decode; empty: there are none.
+    /// The `auth` record: users and permissions, or empty if there are none. Only gateways decode it.
     pub policy: Bytes,
-    /// The partitions; none while there is only one, of which each member has a replica.
+    /// The partition records. Empty while there is a single partition that every member hosts.
     pub partitions: BTreeMap<GroupId, PartitionRow>,
-    /// The row `placement`.
+    /// The `placement` record.
     pub placement: PartitionSettings,
-    /// The row `predecessors`: the clusters that have lost their majority, and were recovered as this one.
+    /// The `predecessors` record: the clusters that lost their majority and were recovered as this one.
     pub predecessors: Vec<RandomId>,
 }
 
@@ -115,7 +119,7 @@ fn parse<T: DeserializeOwned>(value: &[u8]) -> Result<T, WireError> {
 }
 
 impl Rows {
-    /// Rows with these nodes, and nothing else.
+    /// Creates metadata that holds only the given cluster and member records.
     pub fn new(cluster: ClusterRow, nodes: BTreeMap<NodeId, NodeRow>) -> Rows {
         Rows {
             cluster,
@@ -128,7 +132,7 @@ impl Rows {
         }
     }
 
-    /// The rows of a cluster that has just formed, or that has formed before there were rows.
+    /// Returns the initial metadata of a cluster that has just formed or that predates metadata records.
     pub fn of(formed: &InitialCluster) -> Rows {
         let row = |member: &Member| NodeRow::new(member.facts.clone(), NodeState::Member);
         let last = formed.members.iter().map(|member| member.id.0).max();
@@ -138,7 +142,7 @@ impl Rows {
                 level: 0,
                 next_level: 0,
                 next_node: NodeId(last.unwrap_or_default() + 1),
-                next_group: u32::try_from(InitialCluster::groups().len()).expect("a few"),
+                next_group: u32::try_from(InitialCluster::groups().len()).expect("the initial group count fits in u32"),
                 next_replica: FIRST_REPLICA_NUMBER,
             },
             nodes: formed.members.iter().map(|member| (member.id, row(member))).collect(),
@@ -150,17 +154,17 @@ impl Rows {
         }
     }
 
-    /// The rows among these keys and values; `None`: there are none yet.
+    /// Decodes the metadata from key-value pairs. Returns `None` if it does not exist yet.
     ///
     /// # Errors
-    /// A row cannot be read.
+    /// Returns an error if a record is malformed.
     pub fn read<'a>(items: impl Iterator<Item = (&'a Bytes, &'a Bytes)>) -> Result<Option<Rows>, WireError> {
         let (mut cluster, mut policy) = (None, Bytes::new());
         let (mut nodes, mut licence) = (BTreeMap::new(), String::new());
         let (mut partitions, mut placement) = (BTreeMap::new(), PartitionSettings::default());
         let mut predecessors = Vec::new();
         for (key, value) in items {
-            // Keys of later versions are passed over.
+            // Skip keys written by newer versions.
             let Ok(key) = std::str::from_utf8(key) else {
                 continue;
             };
@@ -183,12 +187,13 @@ impl Rows {
         Ok(cluster.map(|cluster| Rows { cluster, nodes, licence, policy, partitions, placement, predecessors }))
     }
 
-    /// The transaction that writes all rows, unless there are some.
+    /// Returns the transaction that writes the initial records, unless metadata already exists.
     pub fn first_write(&self) -> Txn {
         self.write(CompareTarget::Version(0), |_, _| true, false)
     }
 
-    /// MEM-3: the transaction that makes these rows of `before`, unless somebody has changed those meanwhile.
+    /// MEM-3: returns the transaction that updates `before` to `self`. It fails if the metadata has changed in the
+    /// meantime.
     pub fn change(mut self, before: &Rows) -> Txn {
         self.cluster.changes = before.cluster.changes + 1;
         let compared = CompareTarget::Value(value(&before.cluster));
@@ -215,7 +220,7 @@ impl Rows {
         txn
     }
 
-    /// [`Rows::change`] by an operator, with the record of it.
+    /// Like [`Metadata::change`], but also writes the audit record of an operator's change.
     pub fn change_by(self, before: &Rows, act: &Act) -> Txn {
         let key = format!("{ACT_ROWS}{:04}", before.cluster.changes % ACTS).into();
         let mut txn = self.change(before);
@@ -237,25 +242,27 @@ impl Rows {
         }
     }
 
-    /// The node that has this name and is not removed. A node that is to take another one's place has its name, too, and comes second.
+    /// Returns the node with this name, excluding removed nodes. If a replacement has the same name, the node being
+    /// replaced is returned.
     pub fn named(&self, name: &str) -> Option<(NodeId, &NodeRow)> {
         let mut there = self.there();
         there.find(|(_, row)| row.facts.name == name).map(|(id, row)| (*id, row))
     }
 
-    /// The node with this data directory, removed ones included.
+    /// Returns the node with this incarnation, including removed nodes.
     pub fn with_directory(&self, incarnation: RandomId) -> Option<(NodeId, &NodeRow)> {
         let mut nodes = self.nodes.iter();
         nodes.find(|(_, row)| row.facts.incarnation == incarnation).map(|(id, row)| (*id, row))
     }
 
-    /// The nodes that are not removed.
+    /// Returns the nodes that have not been removed.
     pub fn there(&self) -> impl Iterator<Item = (&NodeId, &NodeRow)> + Clone {
         let nodes = self.nodes.iter();
         nodes.filter(|(_, row)| row.state != NodeState::Removed)
     }
 
-    /// The cluster as a node gets it that joins: itself comes last, since the first one has founded the cluster.
+    /// Returns the cluster description for a joining node. That node is listed last, because the first member is taken
+    /// to be the founder.
     pub fn invitation(&self, cluster: RandomId, to: NodeId) -> InitialCluster {
         let (me, mut members): (Vec<Member>, Vec<Member>) =
             self.members().into_iter().partition(|member| member.id == to);
@@ -263,7 +270,7 @@ impl Rows {
         InitialCluster { cluster, members }
     }
 
-    /// Whether a node may vote, and does not give its place to one that never does.
+    /// Whether a node may vote and is not being replaced by a read-only node.
     pub fn stays_voter(&self, node: NodeId) -> bool {
         let ends = |(_, row): (&NodeId, &NodeRow)| {
             row.state == NodeState::Joining && row.reads_only && row.replaces == Some(node)
@@ -271,7 +278,7 @@ impl Rows {
         self.nodes.get(&node).is_some_and(NodeRow::may_vote) && !self.there().any(ends)
     }
 
-    /// Whether a node belonged to the cluster once.
+    /// Whether a node has been removed from the cluster.
     pub fn is_removed(&self, node: NodeId) -> bool {
         let row = self.nodes.get(&node);
         row.is_some_and(|row| row.state == NodeState::Removed)
@@ -355,9 +362,9 @@ mod tests {
             other => panic!("{other:?}"),
         });
         assert_eq!(written.collect::<Vec<_>>(), ["node/2", "cluster"]);
-        // Another change from the same rows finds another value there.
+        // A second change based on the same metadata finds a different value.
         let Some(Op::Put { value: now, .. }) = txn.success.last() else {
-            panic!("the row of the cluster comes last");
+            panic!("the cluster record must be written last");
         };
         assert_ne!(CompareTarget::Value(now.clone()), compared);
     }
@@ -372,13 +379,13 @@ mod tests {
         assert_eq!(map[&b"licence"[..]], hex("01 04 74657874"));
         after.cluster.changes = 1;
         assert_eq!(Rows::read(map.iter()).unwrap(), Some(after.clone()));
-        assert_eq!(after.clone().change(&after).success.len(), 1, "it stays");
-        // It is nothing that a node could fail over.
+        assert_eq!(after.clone().change(&after).success.len(), 1, "an unchanged licence is not rewritten");
+        // A malformed licence must not make a node fail.
         map.insert("licence".into(), Bytes::from_static(b"?"));
         assert!(Rows::read(map.iter()).unwrap().is_some());
     }
 
-    /// MEM-3: two operators remove the last two members at once. Without the comparison both succeed.
+    /// MEM-3: two operators remove the last two members concurrently. Without the comparison, both succeed.
     #[test]
     fn of_two_changes_of_the_same_rows_one_fails() {
         let removes = |before: &Rows, node| {

@@ -8,49 +8,50 @@ use mareedb_ipc::wire::{GroupId, NodeId, ReplicaId};
 use mareedb_ipc::world::{Failpoint, failpoint};
 use serde::{Deserialize, Serialize};
 
-/// The row `partition/GROUP`.
+/// The `partition/GROUP` record.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PartitionRow {
-    /// Its first key. It ends where the next one begins.
+    /// The partition's first key. The partition ends where the next one starts.
     pub start: Bytes,
-    /// Each on a node of its own. A node keeps a replica for as long as it is here, and an id that has left never comes back (RAFT-5).
+    /// The replicas, at most one per node. A node keeps a replica for as long as it is listed, and a removed id is
+    /// never reused (RAFT-5).
     pub replicas: Vec<RowReplica>,
-    /// The partition that it is split from.
+    /// The partition from which this one is split.
     pub parent: Option<GroupId>,
-    /// Whether that split is still to be made, or may be refused.
+    /// Whether the split has yet to take place, and may still be rejected.
     pub is_pending: bool,
-    /// The node that is to lead it.
+    /// The preferred leader.
     pub leader: Option<NodeId>,
-    /// Whether an operator has chosen that node.
+    /// Whether an operator chose the leader.
     pub is_leader_pinned: bool,
-    /// Whether an operator has chosen its replicas.
+    /// Whether an operator chose the replicas.
     pub are_replicas_pinned: bool,
 }
 
-/// A replica that a row names.
+/// A replica listed in a partition record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RowReplica {
-    /// Its id.
+    /// The replica's id.
     pub id: ReplicaId,
-    /// Its node.
+    /// The node that hosts the replica.
     pub node: NodeId,
-    /// What it is to be.
+    /// The replica's desired role.
     pub role: Role,
 }
 
-/// What a replica is to be. Stored: variants are only added at the end.
+/// The desired role of a replica. This type is stored, so add variants only at the end.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Role {
-    /// It votes, once it has the data.
+    /// The replica votes once it has caught up.
     Voter,
-    /// It only follows.
+    /// The replica receives the log but does not vote.
     Learner,
-    /// It leaves the group, once the voters can do without it, and then the row.
+    /// The replica leaves the group once the voters no longer need it, and is then removed from the record.
     Leaving,
 }
 
 impl PartitionRow {
-    /// A partition with its first replicas, whose ids follow from their nodes.
+    /// Creates a record with the partition's initial replicas, whose ids are derived from their nodes.
     pub fn new(group: GroupId, start: Bytes, nodes: impl Iterator<Item = (NodeId, Role)>) -> PartitionRow {
         let replicas =
             nodes.map(|(node, role)| RowReplica { id: InitialCluster::replica(group, node), node, role }).collect();
@@ -70,17 +71,17 @@ impl PartitionRow {
         self.replicas.iter().find(|replica| replica.node == node)
     }
 
-    /// What the replica on a node is to be.
+    /// Returns the desired role of the replica on a node.
     pub fn role(&self, node: NodeId) -> Option<Role> {
         self.on(node).map(|replica| replica.role)
     }
 
-    /// The replicas that are to be this.
+    /// Returns the replicas with the given desired role.
     pub fn with_role(&self, role: Role) -> impl Iterator<Item = &RowReplica> + Clone {
         self.replicas.iter().filter(move |replica| replica.role == role)
     }
 
-    /// Gives the replica on a node a role. If there is none, it gets the next id of this counter.
+    /// Sets the role of the replica on a node. If there is none, adds one with an id allocated from `next_replica`.
     pub fn set_role(&mut self, group: GroupId, node: NodeId, role: Role, next_replica: &mut u32) {
         match self.replicas.iter_mut().find(|replica| replica.node == node) {
             Some(replica) => replica.role = role,
@@ -92,7 +93,7 @@ impl PartitionRow {
         }
     }
 
-    /// Whether the group's members are what this row wants.
+    /// Whether the reported membership matches this record.
     pub fn is_met(&self, report: &Report) -> bool {
         let is_so = |it: &RowReplica| {
             it.role != Role::Leaving
@@ -107,7 +108,8 @@ impl PartitionRow {
 }
 
 impl Rows {
-    /// Whether a replica of this node has left its row. Rows may be older than the replica: they are read anew after a restart.
+    /// Whether a local replica has been removed from its partition record. The metadata may be older than the replica,
+    /// because it is reloaded after a restart.
     pub fn has_dropped(&self, group: GroupId, replica: ReplicaId) -> bool {
         let is_known = replica.0 & u64::from(u32::MAX) < u64::from(self.cluster.next_replica);
         let has_left = |it: &RowReplica| it.role == Role::Leaving && failpoint(Failpoint::DropsUnconfirmed);
@@ -118,13 +120,13 @@ impl Rows {
                 .is_some_and(|row| row.replicas.iter().all(|it| it.id != replica || has_left(it)))
     }
 
-    /// The partition that is to be split from this one.
+    /// Returns the partition that is about to be split from `parent`.
     pub fn pending_child(&self, parent: GroupId) -> Option<(GroupId, &PartitionRow)> {
         let mut rows = self.partitions.iter().map(|(group, row)| (*group, row));
         rows.find(|(_, row)| row.is_pending && row.parent == Some(parent))
     }
 
-    /// How many partitions have a replica on a node.
+    /// Returns the number of partitions with a replica on a node.
     pub fn replicas_on(&self, node: NodeId) -> usize {
         self.partitions.values().filter(|row| row.on(node).is_some()).count()
     }

@@ -1,4 +1,5 @@
-//! Requests of operators: each is refused with the reason before anything changes, or changes the rows in one transaction.
+//! Validates operators' membership requests. A request is either rejected with a reason before anything changes, or
+//! updates the metadata in one transaction.
 
 use super::plan::who_lacks_level;
 use super::voters::voter_count;
@@ -10,24 +11,24 @@ use mareedb_ipc::wire::lasting::members::{MembersError, RefusalKind};
 use mareedb_ipc::wire::{GroupId, NodeId, RandomId};
 use std::collections::BTreeSet;
 
-/// Groups need room for a copy of the data while they merge files.
+/// Required ratio of free space to data size, as a fraction. Compaction needs extra space while it rewrites files.
 const ROOM: (u64, u64) = (13, 10);
 
-/// A node that is to be added, as it presents itself.
+/// A node to add, as it describes itself.
 pub struct Newcomer {
-    /// Its hello.
+    /// The node's hello.
     pub hello: PeerHello,
-    /// Its report; nodes of release 0.1 send none.
+    /// The node's report. Release 0.1 nodes send none.
     pub report: Option<NodeReport>,
 }
 
-/// How a node is to be added.
+/// A request to add a node.
 pub struct Add<'a> {
-    /// Where it was dialled.
+    /// The address at which the node was dialled.
     pub addr: &'a str,
-    /// Name of the member whose place it takes; empty: nobody's.
+    /// The name of the member to replace, or empty.
     pub replaces: &'a str,
-    /// Whether it never votes.
+    /// Whether the node is a permanent learner that never votes.
     pub reads_only: bool,
 }
 
@@ -38,36 +39,36 @@ pub(crate) fn refused(message: impl Into<String>, remedy: impl Into<String>) -> 
 pub(crate) fn unknown(name: &str) -> MembersError {
     MembersError::new(
         RefusalKind::NotFound,
-        format!("no member is called '{name}'"),
-        "maree-db-cli cluster status names the members.",
+        format!("no member is named '{name}'"),
+        "List the members with maree-db-cli cluster status.",
     )
 }
 
-/// The members change from this level on: nodes of release 0.1 would turn a new one away.
+/// Checks that the format level allows membership changes. Release 0.1 nodes would reject a new member.
 ///
-/// `lost`: the member that a new node is to replace; empty: none.
+/// `lost` is the name of the member that a new node replaces, or empty.
 fn check_level(rows: &Rows, lost: &str) -> Result<(), MembersError> {
     if rows.cluster.level > 0 {
         return Ok(());
     }
-    let finish = "When all nodes run this release: maree-db-cli cluster finalize.";
+    let finish = "Once all nodes run this release, run: maree-db-cli cluster finalize.";
     Err(refused(
-        "the upgrade of this cluster is not finished: release 0.1 knows only the members that formed it",
+        "the cluster's upgrade is not finalized, and release 0.1 does not support membership changes",
         if lost.is_empty() {
             finish.to_owned()
         } else {
             format!(
-                "First remove the lost one: maree-db-cli cluster remove-node {lost} --force. {finish} Then add the new node without --replace."
+                "First remove the lost member: maree-db-cli cluster remove-node {lost} --force. {finish} Then add the new node without --replace."
             )
         },
     ))
 }
 
 impl Add<'_> {
-    /// The rows with the new node; `None`: it is in them already, since somebody has asked for the same.
+    /// Returns the metadata with the new node, or `None` if an identical request has already added it.
     ///
     /// # Errors
-    /// The node cannot be added.
+    /// Returns an error if the node cannot be added.
     pub fn apply(
         &self,
         rows: &Rows,
@@ -82,14 +83,13 @@ impl Add<'_> {
         }
         if let Some(theirs) = node.cluster {
             let which = if theirs == cluster {
-                "this cluster once, with another data directory".to_owned()
+                "this cluster, but its data directory does not match any member".to_owned()
             } else {
                 format!("cluster {theirs}")
             };
             return Err(refused(
                 format!("the node at {addr} ({name}) belongs to {which}"),
-                "If that cluster is in use, leave the node to it, and correct the address. If its data is not needed: stop it, empty its data directory, start it, and add \
-                 it then.",
+                "If that cluster still uses the node, correct the address. If the node's data is not needed, stop it, empty its data directory, start it, and then add it.",
             ));
         }
         check_level(rows, self.replaces)?;
@@ -97,7 +97,7 @@ impl Add<'_> {
         let known_level = report.map_or(0, |report| report.known_level);
         if known_level < rows.cluster.level {
             return Err(refused(
-                format!("the node at {addr} runs {}, which is older than what this cluster has stored", node.version),
+                format!("the node at {addr} runs {}, which is older than this cluster's data format", node.version),
                 "Install the version that the members run.",
             ));
         }
@@ -106,22 +106,21 @@ impl Add<'_> {
             name => Some(rows.named(name).ok_or_else(|| unknown(name))?),
         };
         let replaced = replaced.map(|(id, _)| id);
-        // Its directory was emptied while it was being added: that one is given up.
+        // If the node's directory was emptied while it was joining, the earlier attempt is abandoned.
         let is_given_up = |row: &NodeRow| row.state == NodeState::Joining && row.facts.addr == node.addr;
         let called = rows.there().filter(|(_, row)| row.facts.name == *name);
         let mut holders = called.filter(|(id, row)| replaced != Some(**id) && !is_given_up(row));
         if let Some((_, holder)) = holders.next() {
             return Err(if holder.state == NodeState::Joining {
                 refused(
-                    format!("another '{name}' is being added, at {}", holder.facts.addr),
-                    format!("To take that back: maree-db-cli cluster add-node --cancel {name}."),
+                    format!("another node named '{name}' is being added at {}", holder.facts.addr),
+                    format!("To cancel that, run: maree-db-cli cluster add-node --cancel {name}."),
                 )
             } else {
                 refused(
-                    format!("a member is called '{name}' already"),
+                    format!("a member named '{name}' already exists"),
                     format!(
-                        "If the node at {addr} takes its place: maree-db-cli cluster add-node {addr} --replace {name}. Otherwise give it another \
-                         cluster.node_id."
+                        "To replace it with the node at {addr}, run: maree-db-cli cluster add-node {addr} --replace {name}. Otherwise give the new node a different cluster.node_id."
                     ),
                 )
             });
@@ -138,11 +137,11 @@ impl Add<'_> {
         if free > 0 && free < needed {
             return Err(refused(
                 format!(
-                    "the disk of the node at {addr} has {} MiB free, and the data needs {}",
+                    "the node at {addr} has {} MiB free, but the data needs {} MiB",
                     free >> 20,
                     needed >> 20
                 ),
-                "Give it a larger disk, or make room.",
+                "Free up disk space on the node, or give it a larger disk.",
             ));
         }
         let mut next = rows.clone();
@@ -166,19 +165,19 @@ impl Add<'_> {
         Ok(Some(next))
     }
 
-    /// The answer for a node whose data directory has a row.
+    /// Handles a request to add a node whose data directory already has a member record.
     fn is_known(&self, rows: &Rows, id: NodeId, row: &NodeRow) -> Result<Option<Rows>, MembersError> {
         let (name, addr) = (&row.facts.name, self.addr);
         let replaces = rows.named(self.replaces).map(|(id, _)| id);
-        // The lost member may have been removed since, and has no name any more.
+        // The lost member may have been removed since, which clears its name.
         let is_same = row.replaces == replaces
             || !self.replaces.is_empty() && row.replaces.is_some_and(|old| rows.is_removed(old));
         Err(match row.state {
             NodeState::Joining if row.reads_only == self.reads_only && is_same => return Ok(None),
             NodeState::Joining => refused(
-                format!("{name} is being added already, with other options"),
+                format!("{name} is already being added with other options"),
                 format!(
-                    "Let that end. Or take it back, and add the node again: maree-db-cli cluster add-node --cancel {name}."
+                    "Wait for that to finish, or cancel it and add the node again: maree-db-cli cluster add-node --cancel {name}."
                 ),
             ),
             NodeState::Member if row.reads_only && !self.reads_only && self.replaces.is_empty() => {
@@ -190,22 +189,23 @@ impl Add<'_> {
             }
             NodeState::Member => MembersError::new(
                 RefusalKind::IsMember,
-                format!("the node at {addr} is a member already: {name}"),
-                "There is nothing to do.",
+                format!("the node at {addr} is already a member: {name}"),
+                "No action is needed.",
             ),
             NodeState::Leaving => refused(
                 format!("{name} is being removed"),
-                "Wait until it is gone, empty its data directory, start it, and add it then.",
+                "Wait until it is removed, empty its data directory, start it, and then add it.",
             ),
             NodeState::Removed => refused(
                 format!("the node at {addr} was removed from this cluster (as {id})"),
-                "Stop it, empty its data directory, start it, and add it then.",
+                "Stop it, empty its data directory, start it, and then add it.",
             ),
         })
     }
 }
 
-/// Checks that the members which stay need none for their quorum that is drained, and so may be stopped at any moment, or in quarantine.
+/// Checks that the remaining members' quorum does not depend on a node that is quarantined or drained. A drained node
+/// may be stopped at any moment.
 fn check_drained(rows: &Rows, seen: &AllSeen, removed: NodeId, name: &str) -> Result<(), MembersError> {
     let staying: Vec<_> = rows.there().filter(|(id, _)| **id != removed && rows.stays_voter(**id)).collect();
     let hindrance = |(id, row): &(&NodeId, &NodeRow)| {
@@ -216,21 +216,21 @@ fn check_drained(rows: &Rows, seen: &AllSeen, removed: NodeId, name: &str) -> Re
     };
     let hindered: Vec<String> = staying.iter().filter_map(hindrance).collect();
     let away = staying.iter().filter(|(id, _)| !seen.get(id).is_some_and(Seen::is_heard)).count();
-    // Any of them may be among the voters.
+    // Any of these nodes may be a voter.
     let voters = voter_count(staying.len());
     if hindered.is_empty() || voters.saturating_sub(hindered.len() + away) > voters / 2 {
         return Ok(());
     }
     Err(refused(
         format!("without {name} too few members could acknowledge writes: {}", hindered.join(", ")),
-        "First undrain those that are drained (maree-db-cli cluster undrain NAME), and rebuild those in quarantine.",
+        "First undrain the drained members (maree-db-cli cluster undrain NAME) and rebuild the ones in quarantine.",
     ))
 }
 
-/// The rows without a member.
+/// Returns the metadata with the member marked as leaving, or `None` if it already is.
 ///
 /// # Errors
-/// There is none of this name, or the others could not go on.
+/// Returns an error if no member has this name, or if the cluster could not continue without it.
 pub fn remove(
     rows: &Rows,
     seen: &AllSeen,
@@ -248,29 +248,28 @@ pub fn remove(
     let stays = |(other, _): (&NodeId, &NodeRow)| *other != id && rows.stays_voter(*other);
     if !rows.there().any(stays) {
         return Err(refused(
-            format!("{name} is the last member that may vote: without it the cluster would be gone"),
-            "To give the cluster up, stop the node and delete its data directory.",
+            format!("cannot remove {name}: it is the last member that may vote"),
+            "To delete the cluster, stop the node and delete its data directory.",
         ));
     }
     let is_heard = |id: &NodeId| seen.get(id).is_some_and(|seen| seen.is_heard() && seen.writes);
     if force && is_heard(&id) {
         return Err(refused(
-            format!("{name} is online, and can hand over what it has"),
-            format!("maree-db-cli cluster remove-node {name}, without --force."),
+            format!("{name} is online and can be removed gracefully"),
+            format!("Run maree-db-cli cluster remove-node {name} without --force."),
         ));
     }
     if !force && !is_heard(&id) {
         return Err(refused(
-            format!("{name} does not answer, and cannot hand anything over"),
+            format!("{name} is not responding and cannot be removed gracefully"),
             format!(
-                "Start it. If it is gone for good: maree-db-cli cluster remove-node {name} --force, or, with a new node at hand, \
-                 maree-db-cli cluster add-node ADDR --replace {name}."
+                "Start it. If it is permanently lost, run maree-db-cli cluster remove-node {name} --force, or replace it with a new node: maree-db-cli cluster add-node ADDR --replace {name}."
             ),
         ));
     }
     let left: Vec<&NodeId> = voters.iter().filter(|voter| **voter != id).collect();
     let away: Vec<&NodeId> = voters.iter().filter(|voter| !is_heard(voter)).collect();
-    // The change itself needs a majority of those that vote now.
+    // The change itself needs a majority of the current voters.
     let stay = left.iter().filter(|voter| is_heard(voter)).count();
     let lacks = voters.len() - away.len() <= voters.len() / 2 || stay <= left.len() / 2;
     if !left.is_empty() && lacks {
@@ -280,8 +279,8 @@ pub fn remove(
             .collect();
         return Err(MembersError::new(
             RefusalKind::NoQuorum,
-            format!("without {name} there would be no quorum: {} not online", names.join(", ")),
-            "Start them first. If most members are lost for good: maree-db-server recover, see docs/runbooks/lost-majority.md.",
+            format!("removing {name} would leave no quorum (offline: {})", names.join(", ")),
+            "Start the offline members first. If most members are permanently lost, use maree-db-server recover; see docs/runbooks/lost-majority.md.",
         ));
     }
     if !force && voters.contains(&id) {
@@ -290,17 +289,17 @@ pub fn remove(
 
     let mut next = rows.clone();
     if let Some(row) = next.nodes.get_mut(&id) {
-        // One that has never voted has nothing to hand over.
+        // A node that has never voted has nothing to transfer.
         row.is_lost = force || row.state == NodeState::Joining;
         row.state = NodeState::Leaving;
     }
     Ok(Some(next))
 }
 
-/// Checks that the partitions of a member have leaders, so that it can leave them.
+/// Checks that all of a member's partitions have a leader, so that the member can leave them.
 ///
 /// # Errors
-/// One has none.
+/// Returns an error if one of the partitions has no leader.
 pub fn check_partitions(rows: &Rows, name: &str, has_leader: impl Fn(GroupId) -> bool) -> Result<(), MembersError> {
     let Some((&id, _)) = rows.there().find(|(_, row)| row.facts.name == name) else { return Ok(()) };
     match rows.partitions.iter().find(|(group, row)| row.on(id).is_some() && !has_leader(**group)) {
@@ -308,33 +307,33 @@ pub fn check_partitions(rows: &Rows, name: &str, has_leader: impl Fn(GroupId) ->
         Some((group, _)) => Err(MembersError::new(
             RefusalKind::NoQuorum,
             format!("partition {} has no leader, so {name} cannot leave it", group.0),
-            "Start its nodes first: maree-db-cli partition list. If most of them are lost for good, restore a backup.",
+            "Start the partition's nodes first (see maree-db-cli partition list). If most of them are permanently lost, restore a backup.",
         )),
     }
 }
 
-/// The rows without what is under way with a node.
+/// Returns the metadata with a node's pending addition or removal cancelled.
 ///
 /// # Errors
-/// Nothing is, or it cannot be taken back.
+/// Returns an error if no change is in progress for the node, or if it is too late to cancel.
 pub fn cancel(rows: &Rows, voters: &BTreeSet<NodeId>, name: &str) -> Result<Rows, MembersError> {
     let joining = |(_, row): &(&NodeId, &NodeRow)| row.facts.name == name && row.state != NodeState::Member;
     let mut under_way = rows.there().filter(joining);
     let (id, state) = under_way.next().map(|(id, row)| (*id, row.state)).ok_or_else(|| {
-        refused(format!("nothing is under way with '{name}'"), "maree-db-cli cluster jobs shows what is.")
+        refused(format!("no membership change is in progress for '{name}'"), "List the changes in progress with maree-db-cli cluster jobs.")
     })?;
     let mut members = rows.nodes.values();
     if let Some(new) = members.find(|row| row.state == NodeState::Member && row.replaces == Some(id)) {
         return Err(refused(
-            format!("{} has taken the place of {name} already", new.facts.name),
-            "maree-db-cli cluster remove-node removes it again.",
+            format!("{} has already replaced {name}", new.facts.name),
+            "To remove the new member, use maree-db-cli cluster remove-node.",
         ));
     }
     let mut next = rows.clone();
     if let Some(row) = next.nodes.get_mut(&id) {
         row.state = match state {
             NodeState::Joining => {
-                // It has never voted, and need not be waited for.
+                // The node has never voted, so there is no need to wait for it.
                 row.is_lost = true;
                 NodeState::Leaving
             }
@@ -344,8 +343,8 @@ pub fn cancel(rows: &Rows, voters: &BTreeSet<NodeId>, name: &str) -> Result<Rows
             }
             _ => {
                 return Err(refused(
-                    format!("{name} votes no longer, and is about to be gone"),
-                    "Wait until it is gone, empty its data directory, start it, and add it then.",
+                    format!("it is too late to cancel the removal: {name} is no longer a voter"),
+                    "Wait until it is removed, empty its data directory, start it, and then add it.",
                 ));
             }
         };
@@ -353,21 +352,21 @@ pub fn cancel(rows: &Rows, voters: &BTreeSet<NodeId>, name: &str) -> Result<Rows
     Ok(next)
 }
 
-/// Checks that a policy was made from the one that is in force. `false`: it is in force itself, since it was asked for twice.
+/// Checks that `policy` is based on the current policy. Returns `false` if it is already in effect, as after a retry.
 ///
 /// # Errors
-/// Somebody has changed it meanwhile.
+/// Returns an error if the policy was changed concurrently.
 pub fn is_next_policy(present: &[u8], replaces: &[u8; 32], policy: &[u8]) -> Result<bool, MembersError> {
     if present != policy && mareedb_trust::hash::sha256(&[present]) != *replaces {
-        return Err(refused("somebody else has changed the users meanwhile", "Try again."));
+        return Err(refused("the users or roles were changed concurrently by another request", "Try again."));
     }
     Ok(present != policy)
 }
 
-/// The rows with the next level.
+/// Returns the metadata with this release's format level as the target, or `None` if it already is.
 ///
 /// # Errors
-/// Not all nodes know it.
+/// Returns an error unless all nodes are online and support the level.
 pub fn finalize(rows: &Rows, seen: &AllSeen) -> Result<Option<Rows>, MembersError> {
     if rows.cluster.next_level == LEVEL {
         return Ok(None);
@@ -375,8 +374,8 @@ pub fn finalize(rows: &Rows, seen: &AllSeen) -> Result<Option<Rows>, MembersErro
     let missing = who_lacks_level(rows, seen, LEVEL);
     if !missing.is_empty() {
         return Err(refused(
-            format!("{} not online with this release: from then on no older one starts there", missing.join(", ")),
-            "Upgrade and start all nodes first. One that is gone for good: maree-db-cli cluster remove-node NAME --force.",
+            format!("{} must be online with this release, because older releases cannot start after the upgrade is finalized", missing.join(", ")),
+            "Upgrade and start all nodes first. To remove a permanently lost node, run: maree-db-cli cluster remove-node NAME --force.",
         ));
     }
     let mut next = rows.clone();

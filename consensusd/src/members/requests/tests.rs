@@ -1,4 +1,4 @@
-//! Requests of operators, and what becomes of the rows.
+//! Tests how operators' requests change the metadata.
 
 use super::*;
 use crate::members::testing::{heard, rows_of, seen_of};
@@ -26,13 +26,13 @@ fn voters(nodes: &[u64]) -> BTreeSet<NodeId> {
 fn a_node_gets_the_next_id_once() {
     let rows = rows_of(3);
     let node = newcomer("node4");
-    let next = add(&rows, &node, "").unwrap().expect("it is new");
+    let next = add(&rows, &node, "").unwrap().expect("the node is new");
     assert_eq!(next.cluster.next_node, NodeId(5));
     assert_eq!(next.nodes[&NodeId(4)].state, NodeState::Joining);
-    assert_eq!(add(&next, &node, ""), Ok(None), "the same is under way");
+    assert_eq!(add(&next, &node, ""), Ok(None), "the same addition is in progress");
     let mut emptied = newcomer("node4");
     emptied.hello.identity.incarnation = RandomId(98);
-    let again = add(&next, &emptied, "").unwrap().expect("another directory");
+    let again = add(&next, &emptied, "").unwrap().expect("the data directory is new");
     assert_eq!(again.nodes[&NodeId(4)].state, NodeState::Leaving);
     assert_eq!(again.nodes[&NodeId(5)].state, NodeState::Joining);
     let invitation = next.invitation(CLUSTER, NodeId(4));
@@ -49,9 +49,9 @@ fn a_node_that_cannot_join_is_refused_with_a_way_out() {
         error.message
     };
     let taken = newcomer("node3");
-    assert!(refusal(&rows, &taken, "").contains("called 'node3' already"));
-    assert!(refusal(&rows, &taken, "node2").contains("called 'node3' already"));
-    assert!(refusal(&rows, &taken, "node7").contains("no member is called 'node7'"));
+    assert!(refusal(&rows, &taken, "").contains("named 'node3' already exists"));
+    assert!(refusal(&rows, &taken, "node2").contains("named 'node3' already exists"));
+    assert!(refusal(&rows, &taken, "node7").contains("no member is named 'node7'"));
     let next = add(&rows, &taken, "node3").unwrap().unwrap();
     assert_eq!(next.nodes[&NodeId(4)].replaces, Some(NodeId(3)));
     let mut foreign = newcomer("node4");
@@ -65,11 +65,11 @@ fn a_node_that_cannot_join_is_refused_with_a_way_out() {
     assert!(refusal(&rows, &small, "").contains("MiB free"));
     let mut member = newcomer("node2");
     member.hello.identity.incarnation = RandomId(2);
-    assert!(refusal(&rows, &member, "").contains("member already"));
+    assert!(refusal(&rows, &member, "").contains("already a member"));
     let mut upgraded = rows.clone();
     upgraded.cluster.level = 0;
     assert!(refusal(&upgraded, &newcomer("node4"), "").contains("upgrade"));
-    // The lost node cannot say that it knows the level, so it has to go first.
+    // The lost node cannot confirm that it supports the format level, so it must be removed first.
     let error = add(&upgraded, &newcomer("node4"), "node3").unwrap_err();
     assert!(error.remedy.contains("remove-node node3 --force"));
 }
@@ -95,7 +95,7 @@ fn a_replacement_can_be_asked_for_again_when_the_lost_node_is_removed() {
         let node = newcomer(name);
         let mut rows = add(&rows_of(3), &node, "node3").unwrap().unwrap();
         super::super::plan::remove(rows.nodes.get_mut(&NodeId(3)).unwrap());
-        assert_eq!(add(&rows, &node, "node3"), Ok(None), "it is under way");
+        assert_eq!(add(&rows, &node, "node3"), Ok(None), "the replacement is in progress");
         let other = add(&rows, &node, "").unwrap_err();
         assert!(other.message.contains("other options"), "{other:?}");
     }
@@ -109,7 +109,7 @@ fn a_member_without_a_vote_gets_one_when_it_is_added_again() {
     (row.reads_only, row.facts.incarnation) = (true, node.hello.identity.incarnation);
     let next = add(&rows, &node, "").unwrap().unwrap();
     assert!(next.nodes[&NodeId(3)].may_vote());
-    assert!(add(&next, &node, "").is_err(), "there is nothing to do");
+    assert!(add(&next, &node, "").is_err(), "the node may already vote");
 }
 
 #[test]
@@ -117,18 +117,18 @@ fn one_name_belongs_to_one_node_that_is_being_added() {
     let rows = rows_of(3);
     let first = newcomer("node3");
     let rows = add(&rows, &first, "node3").unwrap().unwrap();
-    // Somebody adds another machine of that name.
+    // An operator adds another machine with the same name.
     let mut second = newcomer("node3");
     second.hello.identity.incarnation = RandomId(98);
     second.hello.identity.addr = "10.0.0.8:7001".into();
     let error = add(&rows, &second, "node3").unwrap_err();
     assert!(error.remedy.contains("--cancel node3"), "{error:?}");
-    // The first one's directory is emptied, and it is added again.
+    // The first node's directory is emptied, and the node is added again.
     second.hello.identity.addr.clone_from(&first.hello.identity.addr);
     let rows = add(&rows, &second, "node3").unwrap().unwrap();
     let states = [4, 5].map(|id| rows.nodes[&NodeId(id)].state);
     assert_eq!(states, [NodeState::Leaving, NodeState::Joining]);
-    // The same again, and with another wish.
+    // Repeat the request, first unchanged and then with different options.
     assert_eq!(add(&rows, &second, "node3"), Ok(None));
     let error = add(&rows, &second, "").unwrap_err();
     assert!(error.message.contains("other options"), "{error:?}");
@@ -154,7 +154,7 @@ fn a_member_is_removed_only_if_the_others_can_go_on() {
     let next = find(&seen, "node3", false).unwrap().unwrap();
     assert_eq!(next.nodes[&NodeId(3)].state, NodeState::Leaving);
     assert_eq!(remove(&next, &seen, &all, "node3", false), Ok(None));
-    // One that still gets the data is not waited for: its disk may be full.
+    // A node that is still catching up is not waited for, because its disk may be full.
     let mut joins = rows_of(4);
     joins.nodes.get_mut(&NodeId(4)).unwrap().state = NodeState::Joining;
     let next = remove(&joins, &seen_of(&joins), &all, "node4", false);
@@ -204,11 +204,11 @@ fn what_is_under_way_is_taken_back() {
     let next = cancel(&rows, &all, "node3").unwrap();
     assert_eq!(next.nodes[&NodeId(3)].state, NodeState::Member);
     assert!(cancel(&rows, &voters(&[1, 2]), "node3").is_err());
-    // node4 has taken its place.
+    // node4 has replaced node3.
     let new = rows.nodes.get_mut(&NodeId(4)).unwrap();
     (new.state, new.replaces) = (NodeState::Member, Some(NodeId(3)));
     let late = cancel(&rows, &all, "node3").unwrap_err();
-    assert!(late.message.contains("has taken the place"), "{late:?}");
+    assert!(late.message.contains("has already replaced"), "{late:?}");
 }
 
 #[test]
@@ -221,7 +221,7 @@ fn a_level_is_raised_when_all_nodes_know_it() {
     assert_eq!((next.cluster.level, next.cluster.next_level), (0, LEVEL));
     seen.get_mut(&NodeId(2)).unwrap().report = None;
     let error = finalize(&rows, &seen).unwrap_err();
-    assert!(error.message.starts_with("node2 not online"), "{error:?}");
+    assert!(error.message.starts_with("node2 must be online"), "{error:?}");
 }
 
 #[test]

@@ -1,11 +1,11 @@
-//! Numbers and lists as people say them.
+//! Formats numbers, lists and messages for display.
 
-/// A duration in the unit that fits it, such as `0.4 s`, `5 min` or `3 days`.
+/// Formats a duration in a suitable unit, such as `1.4 s`, `5 min` or `3 days`.
 pub(crate) fn duration(ms: u64) -> String {
     const MINUTE: u64 = 60_000;
     const HOUR: u64 = 60 * MINUTE;
     const DAY: u64 = 24 * HOUR;
-    // One of something that has a name is told as 60 or 24 of the smaller one until it is two.
+    // From minutes upwards, a unit is used only once the value reaches two of it.
     match ms {
         0..1_000 => format!("{ms} ms"),
         1_000..10_000 => format!("{} s", tenths(ms, 1_000)),
@@ -19,7 +19,7 @@ pub(crate) fn duration(ms: u64) -> String {
     }
 }
 
-/// A duration of microseconds, such as `0.3 ms` or `64 ms`.
+/// Formats a duration given in microseconds, such as `0.3 ms` or `64 ms`.
 pub(crate) fn micros(us: u64) -> String {
     match us {
         0..10_000 => format!("{} ms", tenths(us, 1_000)),
@@ -27,7 +27,7 @@ pub(crate) fn micros(us: u64) -> String {
     }
 }
 
-/// Bytes in the unit that fits them, such as `12.4 GB`.
+/// Formats a byte count in a suitable unit, such as `12.4 GB`.
 pub(crate) fn bytes(bytes: u64) -> String {
     let units = ["kB", "MB", "GB", "TB", "PB"];
     let mut unit: u64 = 1_000;
@@ -41,10 +41,10 @@ pub(crate) fn bytes(bytes: u64) -> String {
         }
         unit *= 1_000;
     }
-    unreachable!("the last unit takes all")
+    unreachable!("the largest unit covers all remaining values")
 }
 
-/// A quotient with one digit after the point, unless that is 0.
+/// Formats a quotient with one decimal place, which is omitted if it is 0.
 fn tenths(number: u64, unit: u64) -> String {
     let tenths = number.saturating_mul(10) / unit;
     match tenths % 10 {
@@ -53,7 +53,7 @@ fn tenths(number: u64, unit: u64) -> String {
     }
 }
 
-/// A number of things, such as `1 node` or `3 nodes`.
+/// Formats a count with its noun, such as `1 node` or `3 nodes`.
 pub(crate) fn count(number: usize, thing: &str) -> String {
     match number {
         1 => format!("1 {thing}"),
@@ -61,7 +61,7 @@ pub(crate) fn count(number: usize, thing: &str) -> String {
     }
 }
 
-/// Names in a sentence: `a`, `a and b`, `a, b and c`.
+/// Joins names into an English list: `a`, `a and b`, `a, b and c`.
 pub(crate) fn list(names: &[&str]) -> String {
     match names {
         [] => String::new(),
@@ -70,7 +70,7 @@ pub(crate) fn list(names: &[&str]) -> String {
     }
 }
 
-/// A message as a sentence: with a capital and a full stop.
+/// Turns a message into a sentence by capitalising it and adding a full stop if needed.
 pub(crate) fn sentence(message: &str) -> String {
     let mut chars = message.chars();
     let first = chars.next().map(|first| first.to_uppercase().to_string());
@@ -78,7 +78,8 @@ pub(crate) fn sentence(message: &str) -> String {
     first.map_or_else(String::new, |first| first + chars.as_str() + end)
 }
 
-/// A text that another node has told, fit for a terminal: on one line, without control characters, and not too long.
+/// Makes text from another node safe for a terminal by replacing control characters, including newlines, and limiting
+/// its length.
 pub(crate) fn bounded(text: &str) -> String {
     const CHARS_MAX: usize = 400;
     let chars = text.chars().map(|c| if c.is_control() { ' ' } else { c });
@@ -90,7 +91,7 @@ pub(crate) fn hex(bytes: &[u8]) -> String {
     bytes.iter().fold(String::new(), |text, byte| format!("{text}{byte:02x}"))
 }
 
-/// A key as text for an error message, cut if it is long.
+/// Formats a key for an error message, truncating it if it is long.
 pub(crate) fn display_key(key: &[u8]) -> String {
     const BYTES_MAX: usize = 100;
     match key.get(..BYTES_MAX) {

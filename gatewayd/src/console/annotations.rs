@@ -1,29 +1,32 @@
-//! What happened to nodes, by what their samples tell, and where they are missing.
+//! Derives chart annotations (downtime, restarts and disk problems) from node samples and the gaps between them.
 
 use crate::stats::SamplesByNode;
 use crate::telemetry::metrics::DISK;
 use mareedb_api::v1;
 use std::collections::BTreeMap;
 
-/// A node without samples for so many of their spans was down.
+/// A node counts as down once a gap in its samples exceeds this many sample intervals.
 const MISSING_SAMPLES: u64 = 3;
-/// The newest sample of another node is up to an interval of questions old.
+/// Minimum age of a node's newest sample before the node counts as down. It allows for the polling interval.
 const ASKED_MS: u64 = 25_000;
-/// Most restarts that one sample shows.
+/// Maximum number of restarts marked for one sample.
 const RESTARTS_MAX: u32 = 20;
-/// A disk is slow whose slowest log writes take longer than this,
+/// A disk counts as slow only if its p99 log write latency exceeds this threshold.
 const SLOW_WRITE_US: u64 = 51_200;
-/// and longer than this many times the usual,
+/// A disk counts as slow only if its latency also exceeds the baseline by this factor.
 const SLOW_FACTOR: u64 = 3;
-/// for more than one sample: that may be a bad moment.
+/// Minimum number of consecutive slow samples. A single one may be a transient spike.
 const SLOW_SAMPLES: usize = 2;
-/// Fewer log writes in a sample show nothing.
+/// Minimum number of log writes for a sample's latency to be meaningful.
 const DISK_WRITES_MIN: u64 = 20;
 
-/// What happened after `from`, in order. `names` of the members by id: one that was removed is asked no more, and is not down.
+/// Returns the annotations after `from` in chronological order.
+///
+/// `names` maps the ids of current members to their names. A removed node is no longer polled, so it is not marked as
+/// down.
 pub(super) fn marks(from: u64, now_ms: u64, samples: &SamplesByNode, names: &BTreeMap<u64, String>) -> Vec<v1::Mark> {
     let mut marks = Vec::new();
-    // Of the quickest node: a disk that was always slow is slow beside the others.
+    // Use the fastest node as the baseline, so that a disk that has always been slow is detected too.
     let usual_us = samples.values().map(|samples| usual_disk_us(samples));
     let usual_us = usual_us.filter(|us| *us > 0).min().unwrap_or(0);
     for (node, samples) in samples {
@@ -34,7 +37,7 @@ pub(super) fn marks(from: u64, now_ms: u64, samples: &SamplesByNode, names: &BTr
     marks
 }
 
-/// A trouble of a disk that goes on.
+/// An ongoing disk problem.
 struct Trouble {
     kind: &'static str,
     began: u64,
@@ -73,7 +76,7 @@ fn of_node(
                 marks.push(mark("down", last.at_unix_ms, Some(began)));
             }
             let restarts = |sample: &v1::Sample| sample.restarts.iter().sum::<u32>();
-            // With the node all counts begin anew.
+            // The counters reset when the whole node restarts, which makes this range empty.
             for _ in restarts(last)..restarts(sample).min(restarts(last) + RESTARTS_MAX) {
                 marks.push(mark("restart", sample.at_unix_ms, Some(sample.at_unix_ms)));
             }
@@ -107,7 +110,7 @@ fn gap_ms(sample: &v1::Sample) -> u64 {
 
 const SLOW_DISK: &str = "slow_disk";
 
-/// What the log writes of a node take usually: the middle of its samples.
+/// Returns a node's baseline log write latency: the median over its samples.
 fn usual_disk_us(samples: &[v1::Sample]) -> u64 {
     let times = samples.iter().filter_map(|sample| sample.step_us.get(DISK));
     let mut times: Vec<u64> = times.copied().filter(|us| *us > 0).collect();

@@ -1,4 +1,4 @@
-//! What happened, in words: the most important of it.
+//! Describes the most important events of a time window.
 
 use super::history::count_of;
 use crate::stats::SamplesByNode;
@@ -6,15 +6,16 @@ use crate::text::{count, duration};
 use mareedb_api::v1;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Most events that are told.
+/// Maximum number of events shown.
 const EVENTS_MAX: usize = 8;
-/// What happens within so much time of a change of leader belongs to it, and failures within so much of each other are one outage.
+/// Correlation window. Events this close to a leader change are attributed to it, and failures this close to each other
+/// form one outage.
 const NEAR_MS: u64 = 15_000;
 
-/// An event, and how much it matters: 0 is what clients felt.
+/// An event with its rank. Rank 0 is the most important and marks events that affected clients.
 type Ranked = (u8, v1::Event);
 
-/// The most important events, newest first.
+/// Returns the most important events, newest first.
 pub(super) fn events(
     from: u64,
     marks: &[v1::Mark],
@@ -30,8 +31,8 @@ pub(super) fn events(
     let mut events: Vec<Ranked> = outages.iter().map(|outage| (0, outage.event(leaders))).collect();
     let is_split = changes.iter().any(|change| change.group > 1);
     let leads = |change: &v1::LeaderChange| match is_split {
-        true => format!("{} leads partition {} since then", change.to, change.group),
-        false => format!("{} leads since then", change.to),
+        true => format!("{} became leader of partition {}", change.to, change.group),
+        false => format!("{} became leader", change.to),
     };
     let mut told = BTreeSet::new();
     for mark in marks.iter().filter(|mark| mark.kind == "down") {
@@ -46,7 +47,7 @@ pub(super) fn events(
             told.insert(change.at_unix_ms);
             format!(" {}{}.", leads(change), waited(change))
         });
-        let end = if failed(at, until.unwrap_or(at)) { "" } else { " No request failed." };
+        let end = if failed(at, until.unwrap_or(at)) { "" } else { " No requests failed." };
         events.push((1, event(at, was + &led + end)));
     }
     for change in changes {
@@ -59,13 +60,13 @@ pub(super) fn events(
     events.extend(restarts(marks).map(|event| (3, event)));
     for mark in marks.iter().filter(|mark| mark.kind.ends_with("_disk")) {
         let (is, was) = match mark.kind.as_str() {
-            "slow_disk" => ("is slow", "was slow"),
-            _ => ("stands still", "stood still"),
+            "slow_disk" => ("became slow", "was slow"),
+            _ => ("stalled", "was stalled"),
         };
         let at = mark.from_unix_ms;
         let text = match mark.until_unix_ms {
             Some(until) => format!("The disk of {} {was} for {}.", mark.node, duration(until.saturating_sub(at))),
-            None => format!("The disk of {} {is} since then.", mark.node),
+            None => format!("The disk of {} {is} and has not recovered.", mark.node),
         };
         events.push((4, event(at, text)));
     }
@@ -84,7 +85,7 @@ fn waited(change: &v1::LeaderChange) -> String {
     change.pause_ms.map_or_else(String::new, |ms| format!("; writes waited up to {}", duration(ms)))
 }
 
-/// Time in which requests failed by the cluster's fault.
+/// A period in which requests failed with server-side errors.
 struct Outage {
     from: u64,
     until: u64,
@@ -99,7 +100,7 @@ impl Outage {
         let requests = count_of(self.failed);
         let text = match ms {
             0 => format!("{requests} failed within {}.", duration(self.until.saturating_sub(self.from))),
-            ms => format!("Nobody led for {}: reads and writes waited, and {requests} failed.", duration(ms)),
+            ms => format!("No leader for {}: reads and writes were blocked, and {requests} failed.", duration(ms)),
         };
         event(self.from, text)
     }
@@ -129,7 +130,7 @@ fn outages(from: u64, samples: &SamplesByNode) -> Vec<Outage> {
     outages
 }
 
-/// One event for the restarts of each node's daemons.
+/// Returns one event for each node whose daemons restarted.
 fn restarts(marks: &[v1::Mark]) -> impl Iterator<Item = v1::Event> {
     let mut nodes: BTreeMap<&str, Vec<u64>> = BTreeMap::new();
     for mark in marks.iter().filter(|mark| mark.kind == "restart") {
@@ -139,8 +140,8 @@ fn restarts(marks: &[v1::Mark]) -> impl Iterator<Item = v1::Event> {
         .into_iter()
         .map(|(node, times)| {
             let text = match times.len() {
-                1 => format!("A daemon of {node} was started again."),
-                some => format!("Daemons of {node} were started again, {} since then.", count(some, "time")),
+                1 => format!("A daemon on {node} restarted."),
+                some => format!("Daemons on {node} restarted {}.", count(some, "time")),
             };
             event(times[0], text)
         })

@@ -1,4 +1,5 @@
-//! Since when something is wrong. On gatewayd's board, so that its restart does not make old troubles new.
+//! Tracks when each finding was first seen. The times are stored in gatewayd's status page, so they survive a restart
+//! of the daemon.
 
 use crate::diagnostics::Judgement;
 use mareedb_api::v1;
@@ -7,10 +8,10 @@ use mareedb_ipc::{BoardWriter, CELL_BYTES_MAX, Cell};
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 
-/// A finding's code and its node, if it is about one.
+/// A finding's code and the name of the affected node, which is empty if there is none.
 type Finding = (String, String);
 
-/// Most findings that are saved. Names are as long as a host's at most.
+/// Maximum number of findings saved. The size check below assumes that node names are no longer than host names.
 const SAVED_MAX: usize = 12;
 const _: () = assert!(SAVED_MAX * (32 + 255 + 16) <= CELL_BYTES_MAX);
 
@@ -25,35 +26,35 @@ impl Since {
         Since { board, known: Mutex::new(known.into_iter().flatten().collect()) }
     }
 
-    /// Sets since when each finding holds.
+    /// Sets the start time of each finding in `diagnosis`.
     pub(super) fn fill(&self, judgement: &mut Judgement, view: &ClusterView, now_ms: u64) {
         let mut known = self.known.lock();
         let (reasons, notices) = (&mut judgement.reasons, &mut judgement.notices);
         for reason in reasons.iter_mut().chain(notices) {
-            // Its node has told since when, by its own clock.
+            // The affected node has reported a start time from its own clock.
             if let Some(since) = &mut reason.since_unix_ms {
                 *since = (*since).min(now_ms);
                 continue;
             }
             let node = reason.node.as_deref();
             let member = node.and_then(|node| view.member_named(node));
-            // It went down when it fell silent, not when that was noticed.
+            // Date a node's failure from the last contact, not from its detection.
             let silent_ms = member.filter(|member| !member.online).and_then(|member| member.last_contact_ms);
             let now = now_ms.saturating_sub(silent_ms.unwrap_or(0));
             let since = known.entry(finding(reason)).or_insert(now);
-            // A wall clock that was set back must not date a trouble after now.
+            // Keep the start time out of the future if the wall clock was set back.
             *since = (*since).min(now_ms);
             reason.since_unix_ms = Some(*since);
         }
     }
 
-    /// Forgets what is over.
+    /// Removes the findings that are no longer in `diagnosis`, and saves the rest.
     pub(super) fn forget_others(&self, judgement: &Judgement) {
         let all = judgement.reasons.iter().chain(&judgement.notices);
         let there: Vec<Finding> = all.map(finding).collect();
         let mut known = self.known.lock();
         known.retain(|finding, _| there.contains(finding));
-        // What does not fit into the cell begins anew with gatewayd.
+        // Findings that do not fit into the cell lose their start time when gatewayd restarts.
         let known: Vec<(&Finding, &u64)> = known.iter().take(SAVED_MAX).collect();
         let before: Option<Vec<(Finding, u64)>> = self.board.reader().read(Cell::Findings);
         let before = before.unwrap_or_default();

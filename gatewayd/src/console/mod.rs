@@ -1,6 +1,7 @@
-//! The console: the cluster's status, the cluster on one page, and its last hour. It needs no quorum, no other node and no other server.
+//! Serves the cluster status and the console's overview and history. None of them requires a quorum, another node or an
+//! external server.
 //!
-//! Every second it asks the judge, so that "since when" is known also when nobody looked.
+//! Diagnostics run every second, even without viewers, so that the start time of each finding is known.
 
 mod annotations;
 mod events;
@@ -34,15 +35,15 @@ use stream::Viewers;
 use tokio::sync::watch;
 use tokio::time::{Instant, MissedTickBehavior, interval, timeout_at};
 
-/// Time between two judgements while nobody looks.
+/// Interval between background diagnostic runs.
 const JUDGE_INTERVAL: Duration = Duration::from_secs(1);
-/// How long what others have to say is waited for. The page shows what is known without it.
+/// Timeout for fetching elections and membership jobs. After a timeout the console shows the last known data.
 const ASK_LIMIT: Duration = Duration::from_millis(500);
-/// How long a slow disk is told on.
+/// How long a slow-disk finding is retained after the disk has recovered.
 const HELD_MS: u64 = 60_000;
 const DAY_MS: u64 = 86_400_000;
 
-/// What the console shows, and where it takes that from.
+/// The console's data sources and cached state.
 pub struct Console {
     router: Arc<Router>,
     services: Arc<Services>,
@@ -50,18 +51,18 @@ pub struct Console {
     boards: Arc<Boards>,
     vitals: Arc<Vitals>,
     since: Since,
-    /// What members tell of themselves that is wrong, and when each was found last.
+    /// Findings derived from node reports, each with the time at which it was last detected.
     by_vitals: Mutex<Vec<(v1::Reason, u64)>>,
-    /// What the nodes told at that time.
+    /// The node reports used by the last diagnostic run.
     told: Mutex<Arc<BTreeMap<String, Told>>>,
-    /// Elections as this node could read them last: also while its storaged restarts.
+    /// The last elections that were read successfully. They remain available while storaged restarts.
     elections: Mutex<Vec<v1::Election>>,
     jobs: Mutex<Vec<v1::Job>>,
     viewers: Viewers,
 }
 
 impl Console {
-    /// `board` is gatewayd's own: it remembers since when something is wrong.
+    /// Creates the console. `status_page` is gatewayd's own page, which stores when each finding was first seen.
     pub(crate) fn new(
         router: Arc<Router>,
         services: Arc<Services>,
@@ -85,7 +86,7 @@ impl Console {
         })
     }
 
-    /// Judges the cluster again and again, and tells it to the viewers, until the node stops.
+    /// Periodically diagnoses the cluster and publishes the result to viewers, until the node stops.
     pub async fn run(self: Arc<Console>, mut stopping: watch::Receiver<bool>) {
         let mut ticks = interval(JUDGE_INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
@@ -105,7 +106,7 @@ impl Console {
         self.viewers.end();
     }
 
-    /// What the other nodes are told of this one.
+    /// Returns the statistics that this node reports to its peers.
     pub(crate) fn vitals(&self) -> &Vitals {
         &self.vitals
     }
@@ -121,8 +122,8 @@ impl Console {
         *self.told.lock() = Arc::new(told);
     }
 
-    /// Keeps what members tell that is wrong. A disk that is found slow is told on until it has been quick for a while: it does not come and go,
-    /// and to be slow becomes no habit.
+    /// Stores the findings derived from node reports. A slow-disk finding is retained until the disk has been fast for
+    /// `SLOW_DISK_HOLD_MS`, so that it neither flaps nor disappears when the high latency becomes the baseline.
     fn keep(&self, found: Vec<v1::Reason>, scene: &Scene<'_>) {
         let now_ms = scene.now_ms;
         let mut by_vitals = self.by_vitals.lock();
@@ -156,10 +157,10 @@ impl Console {
         }
     }
 
-    /// What is wrong, of all that this node knows.
+    /// Diagnoses the cluster from all information available on this node.
     fn judge(&self, scene: &Scene<'_>, view: &ClusterView) -> Judgement {
         let mut by_vitals: Vec<v1::Reason> = self.by_vitals.lock().iter().map(|(found, _)| found.clone()).collect();
-        // Of itself it knows at once, also before it knows any member.
+        // A full local disk is detected immediately, even before any member is known.
         if self.boards.storage.get(Gauge::LogFull) == 1 {
             let dir = &self.router.config.server.data_dir;
             by_vitals.push(disk_full(&view.me.name, Some(dir)));
@@ -171,14 +172,14 @@ impl Console {
         let is_alone = self.router.peers().connected() == 0;
         let discovery = &self.discovery;
         let (reason, notices) = discovery.report(view, is_alone);
-        // What explains the others comes first.
+        // A discovery problem explains the other findings, so list it first.
         judgement.reasons.splice(0..0, reason);
         judgement.notices.extend(notices);
         self.since.fill(&mut judgement, view, scene.now_ms);
         judgement
     }
 
-    /// The answer to `GET /v1/cluster`; never fails.
+    /// Builds the response to `GET /v1/cluster`. Never fails.
     pub fn status(&self) -> v1::ClusterStatusResponse {
         let Some(view) = self.router.view() else {
             return status::before_view(&self.router);
@@ -188,12 +189,12 @@ impl Console {
         status::cluster(&view, self.judge(&scene, &view), &scene.chains)
     }
 
-    /// The cluster as it is now; never fails.
+    /// Returns an overview of the cluster's current state. Never fails.
     pub fn overview(&self) -> v1::Overview {
         self.vitals.watch();
         let now_ms = wall_ms();
         let config = &self.router.config.cluster;
-        // A name that nobody has chosen tells nothing.
+        // The default cluster name is not informative.
         let has_name = config.name != mareedb_config::Cluster::default().name;
         let title = if has_name { config.name.clone() } else { String::new() };
         let Some(view) = self.router.view() else {
@@ -226,15 +227,15 @@ impl Console {
         overview
     }
 
-    /// What happened in a window of time.
+    /// Returns the history of the named time window.
     ///
     /// # Errors
-    /// There is no such window.
+    /// Returns an error if the window name is unknown.
     pub async fn history(&self, window: &str) -> Result<v1::History, ApiError> {
         self.vitals.watch();
         let window = Window::named(window).ok_or_else(|| {
-            let what = format!("there is no window '{window}'");
-            ApiError::bad_request(what).with_remedy("Ask for 10m, 1h, 6h or 7d.")
+            let what = format!("unknown time window '{window}'");
+            ApiError::bad_request(what).with_remedy("Use 10m, 1h, 6h or 7d.")
         })?;
         let now_ms = wall_ms();
         self.read_elections().await;
@@ -252,7 +253,7 @@ impl Console {
         Ok(history)
     }
 
-    /// Reads the elections, unless this node cannot at the moment.
+    /// Refreshes the cached elections. A failed read leaves the cache unchanged.
     async fn read_elections(&self) {
         let deadline = Instant::now() + ASK_LIMIT;
         if let Ok(answer) = elections::elections(&self.router, deadline).await {
@@ -260,7 +261,7 @@ impl Console {
         }
     }
 
-    /// Asks how far nodes are that join or leave.
+    /// Refreshes the progress of nodes that are joining or leaving.
     async fn ask_jobs(&self) {
         let moves = self.router.view().is_some_and(|view| {
             let mut members = view.members.iter();

@@ -1,4 +1,4 @@
-//! The cluster as it is now: one document of what the judge says and of what the nodes tell.
+//! Builds the overview of the cluster's current state from the diagnosis and the node reports.
 
 use super::partitions::partitions;
 use crate::diagnostics::{CHAIN_MISMATCH, Headline, Judgement, SILENT_MS, Scene, member_status, spare, tamperlock};
@@ -11,31 +11,32 @@ use mareedb_ipc::wire::NodeId;
 use mareedb_ipc::wire::peer::DownReason;
 use mareedb_ipc::wire::view::{ClusterView, MemberView};
 
-/// A step stands out when it takes so many times the usual, and so much more.
+/// A step is an outlier if its latency exceeds the baseline both by this factor and by `OUTLIER_MARGIN_US`.
 const STANDS_OUT_FACTOR: u64 = 3;
 const STANDS_OUT_US: u64 = 5_000;
-/// A ring that is fuller than this stands out.
+/// Ring utilisation above which a node is highlighted.
 const RING_SHARE: f64 = 0.5;
-/// A disk that is full in less time stands out.
+/// A disk is highlighted if it is projected to fill up within this time.
 const DISK_FULL_S: u64 = 7 * 86_400;
 
-/// The steps of a write: name, title, place.
+/// The name, title and location of each step of a write.
 const WRITE_STEPS: [(&str, &str, &str); STEPS] = [
-    ("admit", "Taken in", "gatewayd"),
-    ("forward", "Way to the leader", "network, both ways"),
-    ("order", "Put in order", "consensusd"),
-    ("disk", "Written to disk", "storaged"),
-    ("apply", "Applied", "storaged"),
+    ("admit", "Admission", "gatewayd"),
+    ("forward", "Forwarding", "network round trip"),
+    ("order", "Ordering", "consensusd"),
+    ("disk", "Disk write", "storaged"),
+    ("apply", "Apply", "storaged"),
 ];
 
-/// Those that BFT mode has, by their place among these. Nothing is forwarded, and a block is decided and applied in one step.
+/// The steps of a write in BFT mode, each with its index in `WRITE_STEPS`. Writes are not forwarded, and a block is
+/// committed and applied in one step.
 const BFT_WRITE_STEPS: [(usize, &str, &str); 3] = [
-    (0, "Taken in", "gatewayd"),
-    (2, "Decided and applied", "a quorum of validators"),
-    (DISK, "One write to disk, of three", "storaged"),
+    (0, "Admission", "gatewayd"),
+    (2, "Commit and apply", "a quorum of validators"),
+    (DISK, "Disk write (one of three)", "storaged"),
 ];
 
-/// The document for a cluster that this node has a view of.
+/// Builds the overview from this node's view of the cluster.
 pub(super) fn overview(
     scene: &Scene<'_>,
     view: &ClusterView,
@@ -77,7 +78,7 @@ pub(super) fn overview(
     }
 }
 
-/// A chain without what only verifiers need: the document is sent every second.
+/// Strips the keys and signed notes from a chain. Only verifiers need them, and the overview is sent every second.
 fn without_notes(mut chain: v1::Chain) -> v1::Chain {
     for copy in &mut chain.nodes {
         copy.key.clear();
@@ -87,12 +88,12 @@ fn without_notes(mut chain: v1::Chain) -> v1::Chain {
     chain
 }
 
-/// Whether a duration is far from the usual one.
+/// Returns whether a latency is far above its baseline.
 fn stands_out(us: u64, usual_us: u64) -> bool {
     usual_us > 0 && us > usual_us.saturating_mul(STANDS_OUT_FACTOR) && us > usual_us.saturating_add(STANDS_OUT_US)
 }
 
-/// A number that is told; 0 stands for none.
+/// Converts a reported value to an `Option`, treating 0 as absent.
 fn told(number: u64) -> Option<u64> {
     (number > 0).then_some(number)
 }
@@ -132,7 +133,7 @@ fn node(scene: &Scene<'_>, view: &ClusterView, judgement: &Judgement, member: &M
     if vitals.full_in_s.is_some_and(|seconds| seconds < DISK_FULL_S) {
         shown.stands_out.push("free_bytes".into());
     }
-    // What follows is true only while it tells.
+    // The remaining values are valid only while the node is reporting.
     if !member.online || scene.told_lately(&member.name).is_none() {
         return shown;
     }
@@ -169,13 +170,13 @@ fn daemon(daemon: &v1::Daemon) -> v1::DaemonOverview {
     }
 }
 
-/// A node's state, and the same for people.
+/// Returns a node's machine-readable state and its display text.
 fn state(scene: &Scene<'_>, judgement: &Judgement, member: &MemberView, leads: bool) -> (&'static str, String) {
     let text = |text: &str| text.to_owned();
     if !member.online {
         let (state, word) = match scene.unreachable.get(&member.addr) {
             Some(DownReason::Refused) => ("down", "down"),
-            _ => ("silent", "silent"),
+            _ => ("silent", "unreachable"),
         };
         let since = member.last_contact_ms.filter(|ms| *ms >= 1_000);
         let since = since.map(duration);
@@ -189,33 +190,33 @@ fn state(scene: &Scene<'_>, judgement: &Judgement, member: &MemberView, leads: b
         return ("draining", text("leaving"));
     }
     if judgement.quarantined.contains(&member.name) {
-        return ("unsteady", text("in quarantine"));
+        return ("unsteady", text("quarantined"));
     }
     if member.disk_stalled {
-        return ("unsteady", text("disk stands still"));
+        return ("unsteady", text("disk stalled"));
     }
     let wrong = judgement.wrong();
     let about = wrong.iter().find(|reason| reason.node.as_ref() == Some(&member.name));
     if let Some(about) = about {
         let word = match about.code.as_str() {
             "DISK_SLOW" => "slow disk",
-            "DISK_FULL" => "disk is full",
-            "CRASH_LOOP" => "a daemon keeps dying",
-            "CLOCK_AHEAD" => "clock is ahead",
+            "DISK_FULL" => "disk full",
+            "CRASH_LOOP" => "crash loop",
+            "CLOCK_AHEAD" => "clock ahead",
             "SLOW_LINK" => "slow link",
-            CHAIN_MISMATCH => "copy differs",
-            "MEMBER_BEHIND" => "behind",
-            "VALIDATOR_LIED" => "has lied",
+            CHAIN_MISMATCH => "replica diverged",
+            "MEMBER_BEHIND" => "lagging",
+            "VALIDATOR_LIED" => "double-signed",
             "VALIDATOR_FAULTY" => "faulty",
-            "VALIDATOR_SILENT" | "VALIDATOR_ABSTAINS" | "STALE_DISK" | "CLONED" => "does not vote",
-            _ => "look above",
+            "VALIDATOR_SILENT" | "VALIDATOR_ABSTAINS" | "STALE_DISK" | "CLONED" => "not voting",
+            _ => "see above",
         };
         return ("unsteady", text(word));
     }
     if member.draining {
         return ("draining", text("drained"));
     }
-    ("ok", text(if leads { "ok, leads" } else { "ok" }))
+    ("ok", text(if leads { "ok, leader" } else { "ok" }))
 }
 
 fn load_of(scene: &Scene<'_>, view: &ClusterView) -> v1::Load {
@@ -226,19 +227,20 @@ fn load_of(scene: &Scene<'_>, view: &ClusterView) -> v1::Load {
     match nodes.max_by_key(|(share, ..)| *share) {
         Some((share, part, node)) => v1::Load {
             share: Some(f64::from(share) / 1_000.0),
-            text: format!("Busiest part now: {}", load::part_text(part, node)),
+            text: format!("Busiest resource: {}", load::part_text(part, node)),
         },
-        None => v1::Load { share: None, text: "No node has told yet".into() },
+        None => v1::Load { share: None, text: "No node has reported its load yet".into() },
     }
 }
 
-/// The disk that is full first or, when none fills, the one with the least room. What a node told that was removed since is no news.
+/// Returns the disk that will fill up first or, if none is filling up, the one with the least free space. Reports from
+/// removed nodes are ignored.
 fn disk_room(scene: &Scene<'_>, view: &ClusterView) -> Option<v1::DiskRoom> {
     let disks = view.members.iter().filter_map(|member| {
         let (name, told) = scene.told.get_key_value(&member.name)?;
         let disk = told.vitals.status.as_ref()?.disk.as_ref()?;
         let full_in_s = told.vitals.full_in_s;
-        // By whole gigabytes, so that equal ones do not take turns.
+        // Compare whole gigabytes so that the choice does not flap between similar disks.
         let order = (full_in_s.unwrap_or(u64::MAX), disk.free_bytes >> 30);
         (disk.free_bytes > 0).then_some((order, name, disk.free_bytes, full_in_s))
     });
@@ -249,7 +251,7 @@ fn disk_room(scene: &Scene<'_>, view: &ClusterView) -> Option<v1::DiskRoom> {
     if let Some(full) = full {
         return Some(v1::DiskRoom {
             headline: "None".into(),
-            text: format!("on {}: its log waits for room.", full.name),
+            text: format!("on {}: log writes are blocked.", full.name),
             node: full.name.clone(),
             free_bytes: 0,
             full_in_s: Some(0),
@@ -260,9 +262,9 @@ fn disk_room(scene: &Scene<'_>, view: &ClusterView) -> Option<v1::DiskRoom> {
     let (headline, text) = match full_in_s {
         Some(seconds) => (
             duration(seconds.saturating_mul(1_000)),
-            format!("until {node} is full, at the growth of the last days. {free} are free there."),
+            format!("until the disk of {node} is full at the recent growth rate ({free} free)."),
         ),
-        None => (format!("{free} free"), format!("on {node}, the least of all. No disk fills.")),
+        None => (format!("{free} free"), format!("on {node}, the lowest of all nodes. No disk is filling up.")),
     };
     Some(v1::DiskRoom { headline, text, node: node.clone(), free_bytes, full_in_s })
 }
@@ -284,7 +286,7 @@ fn write_path(scene: &Scene<'_>, view: &ClusterView) -> v1::WritePath {
         let vitals = scene.told_lately(&member.name)?;
         let step = |at: usize| {
             let us = vitals.step_us.get(at).copied().unwrap_or(0);
-            // Disks are alike on all nodes. How long the way to the leader is depends on where a node stands.
+            // Disk latency is comparable across nodes, whereas latency to the leader depends on a node's location.
             let usual_us = match at {
                 DISK => scene.usual_us(&member.name, DISK),
                 _ => vitals.usual_us.get(at).copied().unwrap_or(0),
@@ -307,25 +309,25 @@ fn write_path(scene: &Scene<'_>, view: &ClusterView) -> v1::WritePath {
     let has_writes = nodes.iter().any(|node| node.write_us.is_some());
     let text = match worst {
         Some((_, text)) => text,
-        None if has_writes => "Nothing stands out: every step takes what it usually takes.".into(),
-        None => "No write was answered in the last minute.".into(),
+        None if has_writes => "Latency is normal in every step.".into(),
+        None => "No writes completed in the last minute.".into(),
     };
     v1::WritePath { text, steps: steps.collect(), nodes }
 }
 
-/// What is said of a step that takes far longer than usual.
+/// Describes a step whose latency is far above its baseline.
 fn slower(step: usize, node: &str, us: u64, usual_us: u64) -> String {
     let what = match WRITE_STEPS[step].0 {
-        "admit" => format!("Taking writes in on {node}"),
-        "forward" => format!("The way from {node} to the leader"),
-        "order" => format!("Putting writes in order on {node}"),
-        "disk" => format!("The disk of {node}"),
+        "admit" => format!("Admission on {node}"),
+        "forward" => format!("Forwarding from {node} to the leader"),
+        "order" => format!("Ordering on {node}"),
+        "disk" => format!("Writing to disk on {node}"),
         _ => format!("Applying writes on {node}"),
     };
-    format!("{what} takes {}, {} times the usual.", micros(us), us / usual_us.max(1))
+    format!("{what} takes {}, {} times the baseline.", micros(us), us / usual_us.max(1))
 }
 
-/// Who hears whom, by what each tells.
+/// Returns the connectivity between each pair of members, as reported by the members.
 fn links(scene: &Scene<'_>, view: &ClusterView) -> Vec<v1::Hearing> {
     let names = || view.members.iter().map(|member| &member.name);
     let pairs = names().flat_map(|from| names().map(move |to| (from, to)));
@@ -347,13 +349,13 @@ fn links(scene: &Scene<'_>, view: &ClusterView) -> Vec<v1::Hearing> {
     links.collect()
 }
 
-/// Nodes that join or leave, with their progress.
+/// Returns the progress of nodes that are joining or leaving.
 pub(super) fn jobs(jobs: &[v1::Job]) -> Vec<v1::Progress> {
     let jobs = jobs.iter().map(|job| {
         let what = match job.kind.as_str() {
             "add" => "is joining",
             "remove" => "is leaving",
-            _ => "changes",
+            _ => "is changing",
         };
         let share = match job.total_bytes {
             0 => 0.0,
@@ -365,7 +367,7 @@ pub(super) fn jobs(jobs: &[v1::Job]) -> Vec<v1::Progress> {
             text.push(format!("{done} of {total} copied"));
         }
         if !job.waits_for.is_empty() {
-            text.push(format!("waits for {}", job.waits_for));
+            text.push(format!("waiting for {}", job.waits_for));
         }
         let text: Vec<&str> = text.iter().map(String::as_str).collect();
         v1::Progress { headline: format!("{} {what}", job.node), text: list(&text), share }

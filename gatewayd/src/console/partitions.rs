@@ -1,4 +1,4 @@
-//! The partitions in the console's overview: which node holds and leads which keys.
+//! Builds the partition section of the overview: the key range, leader and replicas of each partition.
 
 use crate::diagnostics::{Scene, member_status};
 use crate::text::bytes;
@@ -17,7 +17,7 @@ pub(super) fn partitions(scene: &Scene<'_>, view: &ClusterView) -> v1::Partition
     let leaderless = data().filter(|group| group.leader.is_none() && view.bft.is_none()).count();
     let whole = data().filter(|group| is_whole(group)).count();
     let keys = match number {
-        0 => "This node knows no partition yet.".to_owned(),
+        0 => "This node has no partition information yet.".to_owned(),
         1 => "All keys are in one partition.".to_owned(),
         some => format!("There are {some} partitions."),
     };
@@ -30,19 +30,19 @@ pub(super) fn partitions(scene: &Scene<'_>, view: &ClusterView) -> v1::Partition
         String::new()
     } else if number == 1 && leaderless == 0 && whole == 0 {
         let (online, all) = (online.count(), copies().count());
-        format!(" {online} of its {all} copies are online.")
+        format!(" {online} of its {all} replicas are online.")
     } else if leaderless > 0 {
         format!(" {} no leader.", has(leaderless))
     } else if whole == number {
         let copies = data().map(|group| group.replicas.len()).max().unwrap_or(0);
         match copies {
-            0 | 1 if number > 1 => " They have no copies on other nodes.".to_owned(),
-            _ if number > 1 => " All their copies are online.".to_owned(),
-            0 | 1 => " It has no copy on another node.".to_owned(),
-            some => format!(" All {some} copies are online."),
+            0 | 1 if number > 1 => " They are not replicated.".to_owned(),
+            _ if number > 1 => " All replicas are online.".to_owned(),
+            0 | 1 => " It is not replicated.".to_owned(),
+            some => format!(" All {some} replicas are online."),
         }
     } else {
-        format!(" {} copies that are not online.", has(number - whole))
+        format!(" {} offline replicas.", has(number - whole))
     };
     let rates = writes_per_s(scene);
     let item = |group: &GroupView| v1::Partition {
@@ -52,7 +52,7 @@ pub(super) fn partitions(scene: &Scene<'_>, view: &ClusterView) -> v1::Partition
     v1::Partitions { text: keys + &state, items: data().map(item).collect() }
 }
 
-/// By partition, over the gateways that have told lately.
+/// Returns each partition's write throughput, summed over the gateways that have reported recently.
 fn writes_per_s(scene: &Scene<'_>) -> BTreeMap<u64, f64> {
     const TOLD_MS: u64 = 5_000;
     let told = scene.told.values().filter(|told| scene.now_ms < told.at_ms + TOLD_MS);
@@ -82,15 +82,15 @@ fn partition(scene: &Scene<'_>, view: &ClusterView, group: &GroupView) -> v1::Pa
             .map_or_else(String::new, |size| format!(", {}", bytes(size)));
         let (state, word) = match member_status(member) {
             MemberStatus::Down => ("down", "down"),
-            _ if is_quarantined(scene, group, &member.name) => ("behind", "is in quarantine"),
-            _ if own.is_some_and(|own| own.arriving.contains(node)) => ("joining", "gets its copy"),
+            _ if is_quarantined(scene, group, &member.name) => ("behind", "quarantined"),
+            _ if own.is_some_and(|own| own.arriving.contains(node)) => ("joining", "syncing"),
             _ if own.is_some_and(|own| own.leaving.contains(node)) && group.leader != Some(*node) => {
-                ("behind", "gives its copy up")
+                ("behind", "being removed")
             }
-            MemberStatus::Syncing => ("joining", "gets its copy"),
-            MemberStatus::Lagging => ("behind", "is behind"),
-            _ if group.leader == Some(*node) => ("leads", "leads it"),
-            _ => ("follows", "copy"),
+            MemberStatus::Syncing => ("joining", "syncing"),
+            MemberStatus::Lagging => ("behind", "lagging"),
+            _ if group.leader == Some(*node) => ("leads", "leader"),
+            _ => ("follows", "replica"),
         };
         Some(v1::Copy { node: member.name.clone(), state: state.into(), text: format!("{word}{size}") })
     });
@@ -103,7 +103,7 @@ fn partition(scene: &Scene<'_>, view: &ClusterView, group: &GroupView) -> v1::Pa
         start: key(&group.range.start),
         end: key(&group.range.end),
         leader,
-        // Without a row it is all that its leader has.
+        // A partition without a metadata record holds all of its leader's data.
         bytes: group.partition.as_ref().map_or(disk.map(|disk| disk.data_bytes), |own| own.bytes),
         writes_per_s: None,
         copies: copies.collect(),
@@ -117,7 +117,7 @@ fn is_quarantined(scene: &Scene<'_>, group: &GroupView, node: &str) -> bool {
     copies.any(|copy| copy.node == node && copy.quarantine.is_some())
 }
 
-/// The beginning of a key, for people.
+/// Formats a key for display, truncating it if it is long.
 fn key(key: &[u8]) -> String {
     const SHOWN: usize = 40;
     let text = String::from_utf8_lossy(key);

@@ -1,25 +1,26 @@
-//! The slowest requests of the last hour: joins what the node that a client asked knows with what the leader knows.
+//! Lists the slowest requests of the last hour, joining the trace from the node that received each request with the
+//! trace from the leader.
 
 use crate::text::micros;
 use mareedb_api::v1;
 use std::collections::BTreeMap;
 
-/// Most requests that are shown.
+/// Maximum number of requests shown.
 const SHOWN_MAX: usize = 10;
-/// A cause that so many of them share is told for all.
+/// Minimum number of requests that must share a cause for the summary to name it.
 const SHARED: usize = 3;
 
-/// Parts of slow requests by the name of the node that knows them.
+/// Partial traces of slow requests, keyed by the name of the node that recorded them.
 type Parts = BTreeMap<String, Vec<v1::SlowPart>>;
 
-/// The slowest requests of all nodes. `names` of nodes by id.
+/// Returns the slowest requests across all nodes. `names` maps node ids to names.
 pub(super) fn slowest(parts: &Parts, names: &BTreeMap<u64, String>) -> v1::SlowRequests {
     let all = || {
         let nodes = parts.iter();
         nodes.flat_map(|(node, parts)| parts.iter().map(move |part| (node, part)))
     };
     let mut asked: Vec<(&String, &v1::SlowPart)> = all().filter(|(_, part)| !part.operation.is_empty()).collect();
-    // Who waited for a leader is among the failed requests, and would hide the slow ones.
+    // Requests that mostly waited for an election are shown among the failures, and would crowd out the slow ones.
     asked.retain(|(_, part)| {
         let waited = part.steps.iter().filter(|step| step.name == "leader");
         waited.map(|step| step.took_us).sum::<u64>() <= part.took_us / 2
@@ -60,13 +61,14 @@ fn request(
     };
     for step in &asked.steps {
         match led.filter(|_| step.name == "forward") {
-            // What the leader did replaces the time that it was waited for. Half of the rest was the way there.
+            // Replace the forwarding step with the leader's steps. Split the remaining time evenly between the two
+            // network directions.
             Some((leader, led)) => {
                 let way_us = step.took_us.saturating_sub(led.took_us);
                 let began_us = step.from_us + way_us / 2;
                 let way = |node: String, from_us: u64, took_us: u64| v1::SlowStep {
                     node,
-                    step: "on the way".into(),
+                    step: "in transit".into(),
                     from_us,
                     took_us,
                     is_cause: false,
@@ -97,7 +99,7 @@ fn request(
             String::new()
         } else {
             let (cause, all) = (micros(cause_us), micros(asked.took_us));
-            format!("{cause} of {all} went to one step: {cause_text}.")
+            format!("{cause} of {all} was spent in one step: {cause_text}.")
         },
         cause: cause_text,
         cause_share: share.min(1.0),
@@ -105,11 +107,11 @@ fn request(
     }
 }
 
-/// The step that took most of the time. Of the disks only that one counts with which a majority had the write.
+/// Returns the index of the longest step. Among disk writes, only the one that completed the quorum counts.
 fn cause(steps: &mut Vec<v1::SlowStep>) -> Option<usize> {
     let is_disk = |step: &v1::SlowStep| step.step == words("disk");
     let quorum = steps.iter().position(|step| step.step == words("quorum"));
-    // It says the same as the disks.
+    // The quorum step duplicates the disk steps.
     let quorum = quorum.filter(|_| steps.iter().any(is_disk));
     let last = quorum.map(|at| steps.remove(at).node);
     let candidates = steps.iter().enumerate();
@@ -119,37 +121,37 @@ fn cause(steps: &mut Vec<v1::SlowStep>) -> Option<usize> {
         .map(|(at, _)| at)
 }
 
-/// A step for people.
+/// Returns the display label of a step.
 fn words(step: &str) -> &str {
     match step {
-        "admit" => "taken in",
-        "forward" => "waited for the leader",
-        "leader" => "waited for a leader",
+        "admit" => "admission",
+        "forward" => "forwarding",
+        "leader" => "leader election",
 
-        "order" => "put in order",
-        "disk" => "written to disk",
-        "quorum" => "waited for a majority",
-        "apply" => "applied",
-        "propose" => "waited for its outcome",
-        "read_index" => "asked a majority",
+        "order" => "ordering",
+        "disk" => "disk write",
+        "quorum" => "quorum wait",
+        "apply" => "applying",
+        "propose" => "proposal",
+        "read_index" => "read index",
         other => other,
     }
 }
 
-/// A step as the reason for the whole duration.
+/// Describes a step as the cause of a request's latency.
 fn because(step: &v1::SlowStep) -> String {
     match step.step.as_str() {
-        "written to disk" => format!("disk of {}", step.node),
-        "waited for a leader" => "nobody led".into(),
-        "on the way" => format!("network, {}", step.node),
+        "disk write" => format!("disk of {}", step.node),
+        "leader election" => "no leader".into(),
+        "in transit" => format!("network, {}", step.node),
         what => format!("{what} on {}", step.node),
     }
 }
 
-/// What most of the requests have in common.
+/// Summarises the most common cause of the slow requests.
 fn in_common(items: &[v1::SlowRequest]) -> String {
     if items.is_empty() {
-        return "No node remembers a slow request.".into();
+        return "No slow requests were recorded.".into();
     }
     let mut causes: BTreeMap<&str, usize> = BTreeMap::new();
     for item in items.iter().filter(|item| item.cause_share >= 0.5) {
@@ -159,7 +161,7 @@ fn in_common(items: &[v1::SlowRequest]) -> String {
         Some((cause, count)) if count >= SHARED => {
             format!("{count} of the {} slowest: {cause}.", items.len())
         }
-        _ => "Nothing in common: no step and no node stands out among them.".into(),
+        _ => "No common cause: no single step or node dominates.".into(),
     }
 }
 
@@ -206,13 +208,13 @@ mod tests {
         assert_eq!(
             shown,
             [
-                ("node2", "taken in", 0),
-                ("node2 to node1", "on the way", 200),
-                ("node1", "put in order", 1_200),
-                ("node1", "written to disk", 1_500),
-                ("node3", "written to disk", 1_500),
-                ("node1", "applied", 39_700),
-                ("node1 to node2", "on the way", 40_200),
+                ("node2", "admission", 0),
+                ("node2 to node1", "in transit", 200),
+                ("node1", "ordering", 1_200),
+                ("node1", "disk write", 1_500),
+                ("node3", "disk write", 1_500),
+                ("node1", "applying", 39_700),
+                ("node1 to node2", "in transit", 40_200),
             ]
         );
     }
@@ -223,6 +225,6 @@ mod tests {
             |cause: &str| v1::SlowRequest { cause: cause.into(), cause_share: 0.9, ..v1::SlowRequest::default() };
         let items = ["disk of a", "disk of a", "disk of a", "applied on b"].map(item);
         assert_eq!(in_common(&items), "3 of the 4 slowest: disk of a.");
-        assert!(in_common(&items[2..]).starts_with("Nothing in common"));
+        assert!(in_common(&items[2..]).starts_with("No common cause"));
     }
 }

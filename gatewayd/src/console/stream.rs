@@ -1,4 +1,4 @@
-//! Server-sent events: one state a second, made once and sent to all who look.
+//! Streams the console's state as server-sent events. One update is built per second and shared by all viewers.
 
 use super::Console;
 use bytes::Bytes;
@@ -10,40 +10,40 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::sync::watch;
 
-/// Most streams of a node.
+/// Maximum number of concurrent streams per node.
 const VIEWERS_MAX: usize = 64;
-/// Overviews between two histories, whose points are as far apart.
+/// Number of overviews between history updates. It matches the spacing of the history's points.
 const OVERVIEWS_PER_HISTORY: u64 = 20;
 
-/// A state that is older is made anew for somebody who begins to look.
+/// An update older than this is rebuilt when a viewer connects.
 const FRESH_FOR: Duration = Duration::from_millis(1_500);
 
-/// What viewers are shown.
+/// The state published to viewers.
 #[derive(Clone, Default)]
 struct Shown {
-    /// Number of the state; 0: there is none yet.
+    /// Sequence number of the update, or 0 before the first one.
     number: u64,
     overview: Bytes,
-    /// Number of the state with which the history came.
+    /// Sequence number of the update that last refreshed the history.
     history_number: u64,
     history: Bytes,
     made: Option<Instant>,
-    /// The node stops.
+    /// Whether the node is shutting down.
     has_ended: bool,
 }
 
 impl Shown {
-    /// Whether nobody has made states for a while, since nobody looked.
+    /// Returns whether the update is out of date, which happens while there are no viewers.
     fn is_old(&self) -> bool {
         self.made.is_none_or(|made| made.elapsed() >= FRESH_FOR)
     }
 }
 
-/// Everybody who looks at the cluster through this node. Who reads slowly misses states, and costs no memory.
+/// The clients that stream the console from this node. A slow reader skips updates instead of having them buffered.
 #[derive(Default)]
 pub(super) struct Viewers {
     shown: watch::Sender<Shown>,
-    /// Held by who makes the next state.
+    /// Held while the next update is being built.
     making: tokio::sync::Mutex<()>,
 }
 
@@ -57,17 +57,17 @@ impl Viewers {
     }
 }
 
-/// An event as it is sent.
+/// Encodes a server-sent event.
 fn event<T: Serialize>(name: &str, id: u64, document: &T) -> Bytes {
     let data = serde_json::to_string(document).unwrap_or_else(|error| {
-        tracing::error!(%error, "the console has no document");
+        tracing::error!(%error, "failed to serialise a console event");
         "null".to_owned()
     });
     format!("event: {name}\nid: {id}\ndata: {data}\n\n").into()
 }
 
 impl Console {
-    /// Makes the next state for all viewers; with `only_if_old` unless somebody else has just made one.
+    /// Builds and publishes the next update. With `only_if_stale`, does nothing if another task has just published one.
     pub(super) async fn show(&self, only_if_old: bool) {
         let _making = self.viewers.making.lock().await;
         if only_if_old && !self.viewers.shown.borrow().is_old() {
@@ -87,7 +87,7 @@ impl Console {
                     next.history = event("history", number, &history);
                     next.history_number = number;
                 }
-                Err(error) => tracing::error!(%error, "the console has no history"),
+                Err(error) => tracing::error!(%error, "failed to build the console history"),
             }
         }
         next.made = Some(Instant::now());
@@ -98,25 +98,26 @@ impl Console {
         });
     }
 
-    /// The events for one viewer: first the last hour, then a state each second. `last_seen` is the id of the last event that it has got.
+    /// Returns the event stream for one viewer: the last hour of history, then one update per second. `last_seen` is
+    /// the id of the last event that the viewer received.
     ///
     /// # Errors
-    /// OVERLOADED: too many look already.
+    /// Returns `OVERLOADED` if the node already has the maximum number of viewers.
     pub(crate) async fn events(
         self: &Arc<Console>,
         last_seen: Option<u64>,
     ) -> Result<impl Stream<Item = Result<Bytes, Infallible>> + use<>, ApiError> {
         let receiver = self.viewers.shown.subscribe();
         if self.viewers.shown.receiver_count() > VIEWERS_MAX {
-            let what = format!("{VIEWERS_MAX} others look at the cluster through this node");
-            let remedy = "Look through another node, or ask for /v1/cluster/overview every few seconds.";
+            let what = format!("this node has reached its limit of {VIEWERS_MAX} console streams");
+            let remedy = "Connect to another node, or poll /v1/cluster/overview every few seconds.";
             return Err(ApiError::new(ErrorCode::Overloaded, what).with_remedy(remedy));
         }
         let is_old = self.viewers.shown.borrow().is_old();
         if is_old {
             self.show(true).await;
         }
-        // Of an earlier run of gatewayd it may be higher than any of this one.
+        // An id from before a gatewayd restart may be higher than the current one.
         let now = self.viewers.shown.borrow().number;
         let seen = last_seen.filter(|seen| *seen <= now).unwrap_or(0);
         let first = (receiver, 0, seen);
@@ -124,7 +125,7 @@ impl Console {
     }
 }
 
-/// The next events of a viewer that has got the state `seen`, and a history up to `history_seen`.
+/// Waits for the next events for a viewer that has received update `seen` and the history as of update `history_seen`.
 async fn next_events(
     (mut receiver, seen, history_seen): (watch::Receiver<Shown>, u64, u64),
 ) -> Option<(Result<Bytes, Infallible>, (watch::Receiver<Shown>, u64, u64))> {

@@ -1,4 +1,4 @@
-//! What is wrong with the validators in BFT mode.
+//! Diagnoses validators in BFT mode.
 
 use super::explain::{Explain, finding, level};
 use super::findings::is_plain;
@@ -12,18 +12,18 @@ use mareedb_ipc::wire::view::{ClusterView, MemberView};
 
 const RUNBOOK: &str = "docs/runbooks/validator.md";
 
-/// Whether a validator votes, and nothing is known against it.
+/// Returns whether a validator is voting and has no known faults.
 pub(crate) fn is_sound(validator: &ValidatorView) -> bool {
     state(validator).0 == ValidatorState::Voting
 }
 
-/// The members that are validators, and not sound.
+/// Returns the members that are unhealthy validators.
 pub(super) fn unsound(view: &ClusterView) -> impl Iterator<Item = &MemberView> {
     let validators = view.bft.iter().flat_map(|bft| &bft.validators);
     validators.filter(|it| !is_sound(it)).filter_map(|it| view.member(it.node))
 }
 
-/// Whether a quorum is sound and has no copy in quarantine, and no copies differ.
+/// Returns whether a quorum of validators is healthy and not quarantined, and no replicas have diverged.
 pub(crate) fn is_safe(view: &ClusterView, bft: &BftView, chains: &[v1::Chain]) -> bool {
     let copies = chains.iter().flat_map(|chain| &chain.nodes);
     let is_quarantined = |name: String| copies.clone().any(|copy| copy.node == name && copy.quarantine.is_some());
@@ -33,33 +33,33 @@ pub(crate) fn is_safe(view: &ClusterView, bft: &BftView, chains: &[v1::Chain]) -
 
 fn why_it_abstains(abstention: Abstention) -> &'static str {
     match abstention {
-        Abstention::Joining => "it has not heard yet that it is a validator",
-        Abstention::Cloned => "somebody else signs with its key",
-        Abstention::Asking => "it has started, and waits until a quorum has told it its last vote",
-        Abstention::StaleDisk => "its data directory is an older copy, which lacks votes that it has sent",
-        Abstention::SmallRings => "its rings are too small for the cluster's blocks",
-        Abstention::Disk => "its disk takes no more blocks",
-        Abstention::Behind => "it catches up",
-        Abstention::ClockBehind => "its clock is behind the others'",
+        Abstention::Joining => "it has not yet learned that it is a validator",
+        Abstention::Cloned => "another node is signing with its key",
+        Abstention::Asking => "it has just started and is waiting for a quorum to report its last vote",
+        Abstention::StaleDisk => "its data directory is an outdated copy that is missing votes it has already sent",
+        Abstention::SmallRings => "its IPC rings are too small for the cluster's blocks",
+        Abstention::Disk => "its disk is not accepting blocks",
+        Abstention::Behind => "it is catching up",
+        Abstention::ClockBehind => "its clock is behind those of the other nodes",
     }
 }
 
-/// A validator's state, and the same for people.
+/// Returns a validator's state and a description that can follow its name.
 pub(crate) fn state(validator: &ValidatorView) -> (ValidatorState, String) {
     if let Some(evidence) = &validator.votes.evidence {
-        (ValidatorState::Lied, format!("has signed two different {}s at height {}", evidence.step, evidence.height))
+        (ValidatorState::Lied, format!("signed two conflicting {}s at height {}", evidence.step, evidence.height))
     } else if let Some(fault) = &validator.fault {
-        (ValidatorState::Faulty, format!("has sent {fault}"))
+        (ValidatorState::Faulty, format!("sent {fault}"))
     } else if let Some(abstention) = validator.abstains {
-        (ValidatorState::Abstains, format!("does not vote: {}", why_it_abstains(abstention)))
+        (ValidatorState::Abstains, format!("is not voting: {}", why_it_abstains(abstention)))
     } else if validator.is_voting {
-        (ValidatorState::Voting, "votes".into())
+        (ValidatorState::Voting, "is voting".into())
     } else {
-        (ValidatorState::Silent, "sends no votes".into())
+        (ValidatorState::Silent, "is not sending votes".into())
     }
 }
 
-/// Why nothing is decided, with the validators that are missing.
+/// Explains why no blocks are being committed, and names the missing validators.
 pub(crate) fn halted(view: &ClusterView, bft: &BftView) -> String {
     let missing = bft.validators.iter().filter(|it| !it.is_voting);
     let missing: Vec<String> = missing.map(|it| node_name(view, it.node)).collect();
@@ -67,63 +67,63 @@ pub(crate) fn halted(view: &ClusterView, bft: &BftView) -> String {
     let voting = total - missing.len();
     if voting >= quorum {
         return format!(
-            "{voting} of {total} validators vote, but no {quorum} of them for one block: they do not all hear each other, or their clocks differ"
+            "{voting} of {total} validators are voting, but fewer than {quorum} agree on a block: they cannot all reach each other, or their clocks differ"
         );
     }
-    format!("{voting} of {total} validators vote, {quorum} are needed; missing: {}", missing.join(", "))
+    format!("{voting} of {total} validators are voting, {quorum} are needed; missing: {}", missing.join(", "))
 }
 
 pub(super) fn no_quorum(view: &ClusterView, bft: &BftView) -> v1::Reason {
     let what = halted(view, bft);
     let means =
-        format!("{} It goes on by itself once enough vote. No acknowledged write is lost meanwhile.", sentence(&what));
+        format!("{} The cluster resumes automatically once a quorum votes. No acknowledged writes are lost.", sentence(&what));
     finding("NO_QUORUM", what)
         .level(level::BAD)
-        .says("Reads and writes wait: too few validators vote", means)
-        .run("See who votes:", "maree-db-cli cluster bft")
+        .says("Reads and writes are blocked: too few validators are voting", means)
+        .run("Check which validators are voting:", "maree-db-cli cluster bft")
         .see(RUNBOOK)
 }
 
-/// What is wrong with a member as a validator, unless it is just down.
+/// Returns the finding for a misbehaving or non-voting validator. A member that is merely down gets none.
 pub(super) fn problem(view: &ClusterView, member: &MemberView) -> Option<v1::Reason> {
     let validator = view.bft.as_ref()?.validator(member.id)?;
     let ((state, text), name) = (state(validator), &member.name);
     let (code, headline, means) = match (state, validator.abstains) {
         (ValidatorState::Lied, _) => (
             "VALIDATOR_LIED",
-            "has lied",
-            "No honest node does that: its machine is in other hands, or two nodes run with its key. It uses up one of the faults that are tolerated until it is replaced.",
+            "signed conflicting messages",
+            "A correct node never does this: either its host is compromised, or two nodes are using its key. It counts as one of the tolerated faults until it is replaced.",
         ),
         (ValidatorState::Faulty, _) => (
             "VALIDATOR_FAULTY",
-            "breaks the protocol",
-            "No honest node does that. This node does not listen to it for some seconds each time; others may have seen it, too.",
+            "is violating the protocol",
+            "A correct node never does this. This node ignores it for a few seconds after each violation. Other nodes may have detected it too.",
         ),
         (ValidatorState::Voting, _) => return None,
         _ if !member.online => return None,
         (_, Some(Abstention::Cloned)) => {
-            ("CLONED", "shares its key with another node", "Stop the copy, then restart this node.")
+            ("CLONED", "shares its key with another node", "Stop the clone, then restart the original node.")
         }
         (_, Some(Abstention::StaleDisk)) => (
             "STALE_DISK",
-            "runs on an older copy of its disk",
-            "It votes again by itself once the others have decided the height of that vote.",
+            "is running on an outdated copy of its disk",
+            "It resumes voting automatically once the other validators have committed the height of its last vote.",
         ),
         (_, Some(Abstention::SmallRings)) => (
             "VALIDATOR_ABSTAINS",
-            "does not vote",
-            "Give it the ipc and limits settings of the other nodes, and restart it.",
+            "is not voting",
+            "Give it the same ipc and limits settings as the other nodes, and restart it.",
         ),
         (_, Some(Abstention::ClockBehind)) => (
             "VALIDATOR_ABSTAINS",
             "has a clock that is behind",
-            "Set its clock right: no node votes for a block of its future.",
+            "Correct its clock. A node does not vote for a block with a timestamp in the future.",
         ),
-        (_, Some(_)) => ("VALIDATOR_ABSTAINS", "does not vote", "It votes again by itself when that is over."),
+        (_, Some(_)) => ("VALIDATOR_ABSTAINS", "is not voting", "It resumes voting automatically once this is resolved."),
         (_, None) => (
             "VALIDATOR_SILENT",
-            "does not vote",
-            "It is online and gives no reason. Its disk may stand still, its clock may be behind, or it withholds its votes.",
+            "is not voting",
+            "It is online but reports no reason. Its disk may be stalled, its clock may be behind, or it may be withholding votes.",
         ),
     };
     let what = format!("{name} {text}");
@@ -131,24 +131,24 @@ pub(super) fn problem(view: &ClusterView, member: &MemberView) -> Option<v1::Rea
         finding(code, &what).on(name).says(format!("{name} {headline}"), format!("{what}. {means}")).see(RUNBOOK);
     if state == ValidatorState::Lied && is_plain(name) {
         return Some(found.run(
-            "Start a new node, and replace it, on a quorum of the others:",
+            "To replace it, start a new node and run this on a quorum of the other members:",
             format!("maree-db-cli cluster add-node ADDR --replace {name}"),
         ));
     }
-    Some(found.run("See the votes, also on other nodes:", "maree-db-cli cluster bft"))
+    Some(found.run("Check the votes on this node and on others:", "maree-db-cli cluster bft"))
 }
 
-/// Whether the cluster is protected against nodes that lie.
+/// Reports whether the cluster is protected against Byzantine nodes.
 pub(crate) fn feature(view: &ClusterView) -> v1::Feature {
     let says = |state: TrustState, text: String| v1::Feature { state: state.into(), text };
     let Some(bft) = &view.bft else {
-        return says(TrustState::Off, "Off: crashes are covered, nodes that lie are not. A new cluster of 7 or more nodes can set cluster.bft_mode.".into());
+        return says(TrustState::Off, "Off: the cluster tolerates crashes but not Byzantine faults. A new cluster of 7 or more nodes can set cluster.bft_mode.".into());
     };
     let hostile = bft.validators.iter().filter(|it| it.has_lied || it.fault.is_some());
     let hostile: Vec<String> = hostile.map(|it| node_name(view, it.node)).collect();
     let hostile: Vec<&str> = hostile.iter().map(String::as_str).collect();
     let rule = format!(
-        "{} of {} validators decide each block, and {} may lie",
+        "{} of {} validators must agree on each block, and up to {} may be Byzantine",
         bft.quorum,
         bft.validators.len(),
         bft.tolerance
@@ -158,6 +158,6 @@ pub(crate) fn feature(view: &ClusterView) -> v1::Feature {
     } else if hostile.is_empty() {
         says(TrustState::On, format!("On: {rule}."))
     } else {
-        says(TrustState::Alarm, format!("Caught {}: {}. {rule}.", count(hostile.len(), "validator"), list(&hostile)))
+        says(TrustState::Alarm, format!("Byzantine behaviour by {}: {}. {rule}.", count(hostile.len(), "validator"), list(&hostile)))
     }
 }

@@ -1,4 +1,4 @@
-//! What TamperLock has found: copies that differ, that are in quarantine, or that were rebuilt.
+//! Reports TamperLock findings: replicas that have diverged, are quarantined or were rebuilt.
 
 use super::explain::{Explain, finding, level};
 use super::findings::is_plain;
@@ -8,15 +8,15 @@ use mareedb_api::values::{GroupKind, Healing, QuarantineCause, TrustState};
 use mareedb_ipc::wire::view::ClusterView;
 use std::collections::BTreeSet;
 
-/// The code of all that is wrong with a chain.
+/// The finding code shared by all chain problems.
 pub(crate) const CHAIN_MISMATCH: &str = "CHAIN_MISMATCH";
 const RUNBOOK: &str = "docs/runbooks/chain-mismatch.md";
 const TAMPERLOCK: &str = "maree-db-cli tamperlock";
-/// A rebuild is told for so long.
+/// How long a rebuild is reported after it completes.
 const REBUILT_MS: u64 = 86_400_000;
 const FROM_TRUSTED: &str = " --from TRUSTED";
 
-/// What is wrong with the chains, the worst first.
+/// Returns the findings for all chains, most severe first.
 pub(super) fn findings(view: &ClusterView, chains: &[v1::Chain]) -> Vec<v1::Reason> {
     let mut found = Vec::new();
     for chain in chains {
@@ -25,13 +25,13 @@ pub(super) fn findings(view: &ClusterView, chains: &[v1::Chain]) -> Vec<v1::Reas
         let copies = in_quarantine(view, chain);
         found.extend(copies.map(|(node, quarantine)| quarantined(chain, node, quarantine)));
     }
-    // A node whose copy cannot be opened may know no more than this.
+    // If the local replica cannot be opened, its quarantine may be all that this node knows about.
     if let Some(why) = &view.quarantine
         && !found.iter().any(|one| one.node.as_ref() == Some(&view.me.name))
     {
         let (name, why) = (&view.me.name, bounded(why));
-        let headline = format!("The copy on {name} is in quarantine");
-        let own = about_chain(format!("the copy on {name} is in quarantine: {why}"));
+        let headline = format!("The replica on {name} is quarantined");
+        let own = about_chain(format!("the replica on {name} is quarantined: {why}"));
         found.push(own.on(name).says(headline, sentence(&why)));
     }
     found.sort_by_key(|one| (one.level != level::BAD, one.node.is_some()));
@@ -41,17 +41,18 @@ pub(super) fn findings(view: &ClusterView, chains: &[v1::Chain]) -> Vec<v1::Reas
     found
 }
 
-/// In BFT mode no single node's copy is trusted, and a node takes orders from its own machine only.
+/// Adapts a finding's remedies to BFT mode, where no single replica is trusted and a node accepts repair commands only
+/// from its own host.
 fn without_trust(found: &mut v1::Reason) {
     found.message = found.message.replace(FROM_TRUSTED, "");
     found.steps.retain(|step| !step.command.ends_with(FROM_TRUSTED));
     let is_order = |step: &&mut v1::Step| [" rebuild ", " release "].iter().any(|order| step.command.contains(order));
     for step in found.steps.iter_mut().filter(is_order) {
-        step.text = format!("{}, on that node:", step.text.trim_end_matches(':'));
+        step.text = format!("{} (run on that node):", step.text.trim_end_matches(':'));
     }
 }
 
-/// The names of the nodes that have a copy in quarantine.
+/// Returns the names of the nodes that have a quarantined replica.
 pub(super) fn quarantined_nodes(view: &ClusterView, chains: &[v1::Chain]) -> Vec<String> {
     let copies = chains.iter().flat_map(|chain| in_quarantine(view, chain));
     let own = view.quarantine.as_ref().map(|_| view.me.name.as_str());
@@ -59,7 +60,7 @@ pub(super) fn quarantined_nodes(view: &ClusterView, chains: &[v1::Chain]) -> Vec
     names.map(str::to_owned).collect()
 }
 
-/// The copies in quarantine. What a node has told before it went down is left out: it is told as down.
+/// Returns a chain's quarantined replicas. Offline nodes are skipped because they are reported as down.
 fn in_quarantine<'a>(
     view: &'a ClusterView,
     chain: &'a v1::Chain,
@@ -73,13 +74,14 @@ fn is_down(view: &ClusterView, copy: &v1::ChainCopy) -> bool {
     member.is_some_and(|member| !member.online)
 }
 
-/// A finding with the first step that all have.
+/// Creates a chain finding with the first remedy step that all of them share.
 fn about_chain(message: String) -> v1::Reason {
     let status = format!("{TAMPERLOCK} status");
-    finding(CHAIN_MISMATCH, message).run("See what differs, and since when:", status).see(RUNBOOK)
+    finding(CHAIN_MISMATCH, message).run("Check what differs and since when:", status).see(RUNBOOK)
 }
 
-/// What follows the word "copy". Nothing for the first partition: most clusters have no other.
+/// Returns the group qualifier that follows the word "replica". It is empty for the first partition, since most
+/// clusters have no other.
 fn of_group(chain: &v1::Chain) -> String {
     match chain.group {
         _ if chain.kind == GroupKind::Meta.as_str() => " of the meta group".into(),
@@ -88,12 +90,12 @@ fn of_group(chain: &v1::Chain) -> String {
     }
 }
 
-/// A node's name in a command; a placeholder if a shell would take it for something else.
+/// Returns a node's name for use in a command, or a placeholder if the name is not shell-safe.
 fn argument(name: &str) -> &str {
     if is_plain(name) { name } else { "NODE" }
 }
 
-/// All voters that are online are in quarantine, so that nobody can lead.
+/// Returns a finding if all online voters are quarantined, so that none can become leader.
 fn none_serves(view: &ClusterView, chain: &v1::Chain) -> Option<v1::Reason> {
     let voters = chain.nodes.iter().filter(|copy| copy.is_voter);
     let (down, online): (Vec<_>, Vec<_>) = voters.partition(|copy| is_down(view, copy));
@@ -103,44 +105,44 @@ fn none_serves(view: &ClusterView, chain: &v1::Chain) -> Option<v1::Reason> {
     let down: Vec<&str> = down.iter().map(|copy| copy.node.as_str()).collect();
     let of = of_group(chain);
     let (which, way_out) = match down.as_slice() {
-        [] => ("", "Decide which copy you trust.".to_owned()),
-        down => (" that is online", format!("Start {}, or decide which copy you trust.", list(down))),
+        [] => ("", "Decide which replica you trust.".to_owned()),
+        down => (" that is online", format!("Start {}, or decide which replica you trust.", list(down))),
     };
-    let what = format!("every copy{of}{which} is in quarantine");
-    let means = format!("None of them may lead, or answer a read. The log is kept meanwhile. {way_out}");
-    let found = about_chain(format!("{what}, and nothing can be served: {TAMPERLOCK} status"))
+    let what = format!("every replica{of}{which} is quarantined");
+    let means = format!("A quarantined replica cannot become leader or serve reads. The log is retained. {way_out}");
+    let found = about_chain(format!("{what}, so no requests can be served; run {TAMPERLOCK} status"))
         .level(level::BAD)
-        .says(format!("Nothing can be served: {what}"), means)
-        .run("Let the copy that you trust serve as it is:", order(chain, "release", "TRUSTED"));
+        .says(format!("Unavailable: {what}"), means)
+        .run("Return the trusted replica to service unchanged:", order(chain, "release", "TRUSTED"));
     Some(rebuild_from_trusted(found, chain, "NODE"))
 }
 
-/// An order for this group alone: in another one, another node may have the right copy.
+/// Builds a repair command for this group only, since another group's correct replica may be on a different node.
 fn order(chain: &v1::Chain, what: &str, node: &str) -> String {
     format!("{TAMPERLOCK} {what} {node} --group {}", chain.group)
 }
 
 fn rebuild_from_trusted(found: v1::Reason, chain: &v1::Chain, node: &str) -> v1::Reason {
-    found.run("Replace a wrong copy by one that you trust:", order(chain, "rebuild", node) + FROM_TRUSTED)
+    found.run("Rebuild a bad replica from one that you trust:", order(chain, "rebuild", node) + FROM_TRUSTED)
 }
 
-/// Copies that differ, and still serve.
+/// Returns the findings for replicas that have diverged but are still serving.
 fn mismatch(chain: &v1::Chain, mismatch: &v1::Mismatch) -> Vec<v1::Reason> {
     let of = of_group(chain);
     let at = mismatch.difference.as_ref().map_or("", |at| &at.text);
     if !mismatch.has_majority {
         let nodes: Vec<&str> = mismatch.nodes.iter().map(String::as_str).collect();
-        let what = format!("the copies{of} on {} differ {at}", list(&nodes));
+        let what = format!("the replicas{of} on {} differ {at}", list(&nodes));
         let means = format!(
-            "{} No copy is touched, and each goes on to answer, so that answers may differ. Start the nodes that are down, or decide which copy you trust.",
+            "{} All replicas are left unchanged and continue to serve, so responses may differ. Start the nodes that are down, or decide which replica you trust.",
             sentence(&what)
         );
         let message = format!(
-            "{what}, and no majority agrees: no copy is touched until an operator decides ({TAMPERLOCK} status)"
+            "{what}, and no majority agrees: all replicas are left unchanged until an operator intervenes ({TAMPERLOCK} status)"
         );
         let found = about_chain(message)
-            .says(format!("The copies{of} differ, and no majority agrees"), means)
-            .run("Have all nodes compare all their data:", format!("{TAMPERLOCK} seal"));
+            .says(format!("The replicas{of} have diverged, and no majority agrees"), means)
+            .run("Compare all data across all nodes:", format!("{TAMPERLOCK} seal"));
         return vec![rebuild_from_trusted(found, chain, "NODE")];
     }
     let serves = |node: &&String| {
@@ -149,11 +151,11 @@ fn mismatch(chain: &v1::Chain, mismatch: &v1::Mismatch) -> Vec<v1::Reason> {
     };
     let outvoted = mismatch.nodes.iter().filter(serves).map(|node| {
         let message = format!(
-            "the copy{of} on {node} differs from the majority {at}, and goes into quarantine ({TAMPERLOCK} status)"
+            "the replica{of} on {node} differs from the majority {at} and will be quarantined ({TAMPERLOCK} status)"
         );
         about_chain(message).on(node).says(
-            format!("The copy{of} on {node} is wrong"),
-            format!("It differs from the majority {at}. It goes into quarantine within seconds."),
+            format!("The replica{of} on {node} has diverged"),
+            format!("It differs from the majority {at}. It will be quarantined within seconds."),
         )
     });
     outvoted.collect()
@@ -169,13 +171,13 @@ fn quarantined(chain: &v1::Chain, node: &str, quarantine: &v1::Quarantine) -> v1
         (true, true) => rebuild.clone(),
         (true, false) => format!("{rebuild}{FROM_TRUSTED}"),
     };
-    let message = format!("the copy{of} on {node} is in quarantine, since {cause}; {healing} ({next})");
+    let message = format!("the replica{of} on {node} is quarantined because {cause}; {healing} ({next})");
     let means = format!(
-        "{} It answers no read from this copy and leads nothing; it still votes, and stores the log. {}",
+        "{} The replica cannot serve reads or become leader, but it still votes and stores the log. {}",
         sentence(cause),
         sentence(healing)
     );
-    let mut found = about_chain(message).on(node).says(format!("The copy{of} on {node} is in quarantine"), means);
+    let mut found = about_chain(message).on(node).says(format!("The replica{of} on {node} is quarantined"), means);
     found.since_unix_ms = Some(quarantine.since_unix_ms);
     if quarantine.cause != QuarantineCause::Ordered.as_str() {
         found = look_at_machine(found, node);
@@ -184,17 +186,18 @@ fn quarantined(chain: &v1::Chain, node: &str, quarantine: &v1::Quarantine) -> v1
         return found;
     }
     if has_sound_majority(chain) {
-        found = found.run("Replace its copy by that of a majority that agrees:", rebuild);
+        found = found.run("Rebuild the replica from the majority:", rebuild);
     }
     let found = rebuild_from_trusted(found, chain, name);
     if quarantine.cause == QuarantineCause::Damaged.as_str() {
         return found;
     }
     let release = order(chain, "release", name);
-    found.run("Only if its copy is the right one:", release)
+    found.run("Release the replica only if its data is correct:", release)
 }
 
-/// Whether a rebuild needs no operator's word on whom to trust.
+/// Returns whether a majority of voters is confirmed and not quarantined, so that a rebuild needs no operator to choose
+/// a trusted source.
 fn has_sound_majority(chain: &v1::Chain) -> bool {
     let voters = chain.nodes.iter().filter(|copy| copy.is_voter);
     let is_sound = |copy: &&v1::ChainCopy| copy.quarantine.is_none() && !copy.is_unconfirmed;
@@ -203,12 +206,12 @@ fn has_sound_majority(chain: &v1::Chain) -> bool {
 
 fn look_at_machine(found: v1::Reason, node: &str) -> v1::Reason {
     found.run(
-        format!("Look for faults of disk and memory, and for who was there, on {node}:"),
+        format!("Check {node} for disk errors, memory errors and recent logins:"),
         "dmesg | tail -30; last | head",
     )
 }
 
-/// The rebuilds of the last day.
+/// Returns a notice for each replica that was rebuilt in the last day.
 pub(super) fn notices(chains: &[v1::Chain], now_ms: u64) -> Vec<v1::Reason> {
     let mut notices = Vec::new();
     for chain in chains {
@@ -216,7 +219,7 @@ pub(super) fn notices(chains: &[v1::Chain], now_ms: u64) -> Vec<v1::Reason> {
             let Some(rebuilt) = &copy.last_rebuild else {
                 continue;
             };
-            // In both directions: the time is that of another clock.
+            // The timestamp comes from another node's clock, so it may be in the future.
             if now_ms.abs_diff(rebuilt.at_unix_ms) < REBUILT_MS {
                 notices.push(was_rebuilt(chain, &copy.node, rebuilt, now_ms));
             }
@@ -230,15 +233,15 @@ fn was_rebuilt(chain: &v1::Chain, node: &str, rebuilt: &v1::Rebuilt, now_ms: u64
     let from = rebuilt.from.as_deref().unwrap_or("the leader");
     let ago = duration(now_ms.saturating_sub(rebuilt.at_unix_ms));
     let message = format!(
-        "the copy{of} on {node} was rebuilt from {from} {ago} ago, since {cause}; the old files are in {files} of its data directory"
+        "the replica{of} on {node} was rebuilt from {from} {ago} ago because {cause}; the old files are under {files} in its data directory"
     );
     let means = format!(
-        "It got a new one from {from}, since {cause}. The old files are kept in {files} of its data directory."
+        "It was rebuilt from {from} because {cause}. The old files are kept under {files} in its data directory."
     );
     let mut found = finding("COPY_REBUILT", message)
         .level(level::INFO)
         .on(node)
-        .says(format!("The copy{of} on {node} was rebuilt"), means)
+        .says(format!("The replica{of} on {node} was rebuilt"), means)
         .see(RUNBOOK);
     found.since_unix_ms = Some(rebuilt.at_unix_ms);
     if rebuilt.cause == QuarantineCause::Ordered.as_str() {
@@ -247,7 +250,7 @@ fn was_rebuilt(chain: &v1::Chain, node: &str, rebuilt: &v1::Rebuilt, now_ms: u64
     look_at_machine(found, node)
 }
 
-/// The state of TamperLock, with a sentence.
+/// Returns the TamperLock state with a short description.
 pub(crate) fn tamperlock(view: &ClusterView, chains: &[v1::Chain]) -> v1::Feature {
     let found = findings(view, chains);
     let least_agreed = chains.iter().min_by_key(|chain| chain.agreeing);
@@ -255,16 +258,16 @@ pub(crate) fn tamperlock(view: &ClusterView, chains: &[v1::Chain]) -> v1::Featur
     let nodes: Vec<&str> = BTreeSet::from_iter(nodes.iter().map(String::as_str)).into_iter().collect();
     let (state, text) = match (found.first(), least_agreed) {
         (Some(worst), _) if worst.node.is_some() && nodes.len() > 1 => {
-            (TrustState::Alarm, format!("The copies on {} are in quarantine.", list(&nodes)))
+            (TrustState::Alarm, format!("The replicas on {} are quarantined.", list(&nodes)))
         }
         (Some(worst), _) => (TrustState::Alarm, sentence(&worst.headline)),
         (None, Some(chain)) => (TrustState::On, agreement(chain)),
         (None, None) if view.ready => {
             let text =
-                "Off until the upgrade is finished. When all nodes run this release: maree-db-cli cluster finalize";
+                "Off until the upgrade is finalised. Once all nodes are on this release, run: maree-db-cli cluster finalize";
             (TrustState::Off, text.to_owned())
         }
-        (None, None) => (TrustState::Off, "This node knows of no chain yet.".to_owned()),
+        (None, None) => (TrustState::Off, "This node has no chain information yet.".to_owned()),
     };
     v1::Feature { state: state.into(), text }
 }
@@ -272,11 +275,11 @@ pub(crate) fn tamperlock(view: &ClusterView, chains: &[v1::Chain]) -> v1::Featur
 fn agreement(chain: &v1::Chain) -> String {
     let (agreeing, all) = (chain.agreeing as usize, chain.nodes.len());
     match (agreeing, all) {
-        (_, 0 | 1) => "The history is chained. There is no other copy to compare it with.".into(),
-        (0 | 1, _) => "The history is chained. No other copy could be compared lately.".into(),
-        _ if agreeing == all => format!("All {all} copies have the same history."),
+        (_, 0 | 1) => "The history is hash-chained. There is no other replica to compare it with.".into(),
+        (0 | 1, _) => "The history is hash-chained. No other replica could be compared recently.".into(),
+        _ if agreeing == all => format!("All {all} replicas have the same history."),
         _ => format!(
-            "{agreeing} of {all} copies have the same history. {} could not be compared lately.",
+            "{agreeing} of {all} replicas have the same history. {} could not be compared recently.",
             count(all.saturating_sub(agreeing), "node")
         ),
     }

@@ -1,35 +1,35 @@
-//! How a finding is told: what is wrong, on which node, what it means, and what to do.
+//! Builds findings, which describe a problem, the affected node, the impact and the remedy.
 
 use mareedb_api::v1;
 
-/// Levels of findings.
+/// Severity levels of findings.
 pub(crate) mod level {
-    /// Reads or writes wait.
+    /// Reads or writes are blocked.
     pub(crate) const BAD: &str = "bad";
-    /// Somebody has to act.
+    /// Operator action is required.
     pub(crate) const WARN: &str = "warn";
-    /// Somebody may want to act.
+    /// Operator action is optional.
     pub(crate) const INFO: &str = "info";
 }
 
-/// A finding with its message. Who shows one line shows that.
+/// Creates a finding at the warning level. Clients that display only one line show `message`.
 pub(crate) fn finding(code: &str, message: impl Into<String>) -> v1::Reason {
     v1::Reason { code: code.into(), message: message.into(), level: level::WARN.into(), ..v1::Reason::default() }
 }
 
-/// Adds to a finding what people ask next.
+/// Builder methods that add details and remedies to a finding.
 pub(crate) trait Explain: Sized {
-    /// The level, of [`level`].
+    /// Sets the severity to one of the constants in [`level`].
     fn level(self, level: &str) -> Self;
-    /// The node that it is about.
+    /// Sets the affected node.
     fn on(self, node: &str) -> Self;
-    /// What is wrong, as a short sentence, and what that means.
+    /// Sets a short headline and a longer explanation.
     fn says(self, headline: impl Into<String>, means: impl Into<String>) -> Self;
-    /// A command, and what it is for.
+    /// Adds a remedy step that runs `command`. `text` states its purpose.
     fn run(self, text: impl Into<String>, command: impl Into<String>) -> Self;
-    /// A page in the browser, and what it is for.
+    /// Adds a remedy step that opens `link` in a browser. `text` states its purpose.
     fn open(self, text: impl Into<String>, link: impl Into<String>) -> Self;
-    /// The page of the manual that says more.
+    /// Sets the documentation page that has more details.
     fn see(self, page: &str) -> Self;
 }
 

@@ -1,4 +1,4 @@
-//! The verdict as a sentence, and how many nodes may still fail.
+//! Summarises the cluster's health in a headline and reports how many more node failures it can tolerate.
 
 use super::explain::level;
 use super::findings::{Voters, votes};
@@ -9,14 +9,14 @@ use mareedb_api::values::Verdict;
 use mareedb_ipc::wire::peer::DownReason;
 use mareedb_ipc::wire::view::{ClusterView, MemberView};
 
-/// What stands at the top of the page.
+/// The health summary at the top of the console.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Headline {
-    /// One of [`level`], `ok` or `unknown`.
+    /// One of the constants in [`level`], `ok` or `unknown`.
     pub(crate) level: &'static str,
     pub(crate) title: String,
     pub(crate) text: String,
-    /// Whether this node knows enough of the others to tell more.
+    /// Whether this node knows enough about its peers to show details.
     pub(crate) has_details: bool,
 }
 
@@ -33,13 +33,13 @@ impl Headline {
     }
 }
 
-/// Before consensusd has reported anything.
+/// Returns the headline shown until consensusd has reported the cluster's state.
 pub(crate) fn starting() -> Headline {
-    let text = "consensusd has not reported the cluster's state yet. Another node may serve meanwhile.";
+    let text = "consensusd has not reported the cluster's state yet. Try another node in the meantime.";
     Headline::new(UNKNOWN, "This node is starting", text).alone()
 }
 
-/// The verdict in a sentence, and what it means for reads and writes.
+/// Summarises the verdict and its impact on reads and writes.
 pub(crate) fn headline(scene: &Scene<'_>, view: &ClusterView, judgement: &Judgement) -> Headline {
     let first = judgement.reasons.first();
     let has = |code: &str| judgement.reasons.iter().any(|reason| reason.code == code);
@@ -47,30 +47,30 @@ pub(crate) fn headline(scene: &Scene<'_>, view: &ClusterView, judgement: &Judgem
         |level| Headline::new(level, first.map_or("", |why| &why.headline), first.map_or("", |why| &why.means));
     let voters = Voters::of(view);
     match judgement.verdict {
-        // It may wait for something else than others.
+        // A rejected node may be waiting for something other than its peers.
         Verdict::Forming if view.refused.is_some() => of_first(level::WARN).alone(),
         Verdict::Forming => forming(view),
-        // With enough voters online it is some partitions that lack theirs.
+        // If enough voters are online overall, only some partitions have lost their quorum.
         Verdict::NoQuorum if has("NO_QUORUM") && (view.bft.is_some() || voters.online >= voters.quorum()) => {
             of_first(level::BAD)
         }
         Verdict::NoQuorum if has("NO_QUORUM") => no_quorum(scene, view),
-        // Others may well work.
+        // The problem is local to this node, so the others may still be serving.
         Verdict::NoQuorum if has("NO_LEADER") && first.is_some_and(|why| why.node.is_some()) => of_first(level::BAD),
         Verdict::NoQuorum if has("NO_LEADER") => Headline::new(
             level::BAD,
-            "Reads and writes wait for an election",
-            "It takes less than a second while most nodes hear each other.",
+            "Reads and writes are waiting for a leader election",
+            "An election takes less than a second when a majority is connected.",
         ),
         Verdict::NoQuorum if first.is_some_and(|why| why.code == CHAIN_MISMATCH) => {
             let title = first.map_or("", |reason| &reason.headline);
-            let text = "Reads and writes wait until a copy serves again.";
+            let text = "Reads and writes are blocked until a replica is back in service.";
             Headline::new(level::BAD, title, text)
         }
         Verdict::NoQuorum => of_first(if has("STARTING") { UNKNOWN } else { level::BAD }).alone(),
         Verdict::Degraded if has("RESTORING") => {
-            let text = "Reads and writes are refused until it is whole.";
-            Headline::new(level::BAD, "A restore is under way", text)
+            let text = "Reads and writes are rejected until the restore completes.";
+            Headline::new(level::BAD, "A restore is in progress", text)
         }
         Verdict::Healthy | Verdict::Degraded => works(view, judgement),
     }
@@ -81,10 +81,10 @@ fn forming(view: &ClusterView) -> Headline {
     let awaited: Vec<&str> = awaited.map(String::as_str).collect();
     let title = match awaited.as_slice() {
         [] => "The cluster is forming".to_owned(),
-        [one] => format!("The cluster is forming: {one} is awaited"),
-        some => format!("The cluster is forming: {} are awaited", list(some)),
+        [one] => format!("The cluster is forming: waiting for {one}"),
+        some => format!("The cluster is forming: waiting for {}", list(some)),
     };
-    let text = "Reads and writes begin once all nodes have agreed.";
+    let text = "Reads and writes become available once all nodes have joined.";
     Headline::new(UNKNOWN, title, text).alone()
 }
 
@@ -95,15 +95,15 @@ fn no_quorum(scene: &Scene<'_>, view: &ClusterView) -> Headline {
         members.filter(|member| votes(view, member) && !member.online)
     };
     let refuses = |member: &MemberView| scene.unreachable.get(&member.addr) == Some(&DownReason::Refused);
-    // When all fall silent at once, it is nearly always the network of the node that says so.
+    // If all peers become unreachable together, the fault is nearly always in this node's own network.
     if voters.total > 2 && voters.online == 1 && !offline().any(refuses) {
         let silent = offline().filter_map(|member| member.last_contact_ms).min();
         let silent = silent.map_or("yet".to_owned(), |ms| format!("for {}", duration(ms)));
-        let title = format!("You look through {}, and it is cut off", view.me.name);
-        let text = format!("It has heard nobody {silent}. The others may well work without it: look from one of them.");
+        let title = format!("You are connected to {}, which is isolated", view.me.name);
+        let text = format!("It has not heard from any peer {silent}. The other nodes may still be available: check from one of them.");
         return Headline::new(level::BAD, title, text).alone();
     }
-    let title = format!("Reads and writes wait: {} of {} nodes are down", voters.total - voters.online, voters.total);
+    let title = format!("No quorum: {} of {} nodes are down", voters.total - voters.online, voters.total);
     let names: Vec<&str> = offline().map(|member| member.name.as_str()).collect();
     let missing = voters.quorum().saturating_sub(voters.online);
     let start = match names.as_slice() {
@@ -117,7 +117,7 @@ fn no_quorum(scene: &Scene<'_>, view: &ClusterView) -> Headline {
         }
         [] => String::new(),
     };
-    let text = format!("{start} No acknowledged write is lost meanwhile.");
+    let text = format!("{start} No acknowledged writes are lost.");
     Headline::new(level::BAD, title, text)
 }
 
@@ -128,7 +128,7 @@ fn works(view: &ClusterView, judgement: &Judgement) -> Headline {
         .iter()
         .filter(|reason| reason.code == "MEMBER_DOWN")
         .filter_map(|reason| reason.node.as_deref())
-        // One that comes and goes is told as what it is.
+        // Report a flapping node by its underlying problem instead of as down.
         .filter(|node| !judgement.unsteady.iter().any(|unsteady| unsteady == node))
         .collect();
     let wrong_first = wrong.iter().find(|reason| reason.code != "MEMBER_DOWN" || down.is_empty());
@@ -141,7 +141,7 @@ fn works(view: &ClusterView, judgement: &Judgement) -> Headline {
     let what = match (down.as_slice(), wrong_first) {
         ([], None) => return well(view, online),
         ([], Some(first)) if first.code == CHAIN_MISMATCH && quarantined.len() > 1 => {
-            format!("the copies on {} are in quarantine", list(&quarantined))
+            format!("the replicas on {} are quarantined", list(&quarantined))
         }
         ([], Some(first)) => lower(&first.headline),
         ([one], _) => format!("{one} is down"),
@@ -152,19 +152,19 @@ fn works(view: &ClusterView, judgement: &Judgement) -> Headline {
         let what = disk.map_or(what, |disk| lower(&disk.headline));
         return Headline::new(
             level::BAD,
-            format!("Writes wait: {what}"),
-            "Too few nodes can write to their disks. No acknowledged write is lost.",
+            format!("Writes are blocked: {what}"),
+            "Too few nodes can write to their disks. No acknowledged writes are lost.",
         );
     }
-    let and = if is_tight && !down.is_empty() { " and nothing is to spare" } else { "" };
+    let and = if is_tight && !down.is_empty() { " and quorum is at risk" } else { "" };
     let text = match judgement.to_spare {
-        _ if view.members.len() < 2 => "Reads and writes work.".to_owned(),
-        // A node in quarantine still votes: writes may outlast the next failure, though its rebuild does not.
-        0 if !judgement.quarantined.is_empty() => "Reads and writes work. No copy is to spare.".to_owned(),
-        0 => "Reads and writes work. They stop with the next node that fails.".to_owned(),
-        spare => format!("Reads and writes work. {} more may fail.", count(spare, "node")),
+        _ if view.members.len() < 2 => "Reads and writes are being served.".to_owned(),
+        // A quarantined node still votes, so writes may survive another failure even though its rebuild would not.
+        0 if !judgement.quarantined.is_empty() => "Reads and writes are being served. There is no spare replica.".to_owned(),
+        0 => "Reads and writes are being served. One more node failure will stop them.".to_owned(),
+        spare => format!("Reads and writes are being served. The cluster can still lose {}.", count(spare, "node")),
     };
-    Headline::new(level::WARN, format!("Works, but {what}{and}"), text)
+    Headline::new(level::WARN, format!("Available, but {what}{and}"), text)
 }
 
 fn well(view: &ClusterView, online: usize) -> Headline {
@@ -185,17 +185,17 @@ fn well(view: &ClusterView, online: usize) -> Headline {
     let moves: Vec<String> = moves.into_iter().flatten().collect();
     let moves: Vec<&str> = moves.iter().map(String::as_str).collect();
     let title = match moves.as_slice() {
-        [] => "All is well".to_owned(),
-        some => format!("All is well, and {}", list(some)),
+        [] => "The cluster is healthy".to_owned(),
+        some => format!("The cluster is healthy, and {}", list(some)),
     };
     let text = match online {
-        1 => "Reads and writes work.".to_owned(),
-        all => format!("Reads and writes work. All {all} nodes are online."),
+        1 => "Reads and writes are being served.".to_owned(),
+        all => format!("Reads and writes are being served. All {all} nodes are online."),
     };
     Headline::new(OK, title, text)
 }
 
-/// A sentence as part of another one.
+/// Lowercases a leading "The" so that the sentence can be embedded in another.
 fn lower(sentence: &str) -> String {
     match sentence.strip_prefix("The ") {
         Some(rest) => format!("the {rest}"),
@@ -203,13 +203,13 @@ fn lower(sentence: &str) -> String {
     }
 }
 
-/// How many nodes may still fail.
+/// Reports how many more node failures the cluster can tolerate.
 pub(crate) fn spare(view: &ClusterView, judgement: &Judgement) -> v1::Spare {
     let voters = Voters::of(view);
     let is_unsteady = |member: &MemberView| member.disk_stalled || judgement.unsteady.contains(&member.name);
     let marks = view.members.iter().filter(|member| votes(view, member));
     let steady = marks.clone().filter(|member| member.online && !is_unsteady(member));
-    // More than the quorum if a partition is weaker than the cluster.
+    // This exceeds the quorum if a partition tolerates fewer failures than the cluster as a whole.
     let mut needed = steady.count().saturating_sub(judgement.to_spare).max(judgement.quorum);
     let marks = marks.map(|member| {
         let mark = if !member.online {
@@ -226,9 +226,9 @@ pub(crate) fn spare(view: &ClusterView, judgement: &Judgement) -> v1::Spare {
     });
     let headline = match judgement.to_spare {
         _ if voters.online < judgement.quorum => {
-            format!("{} too few", judgement.quorum - voters.online)
+            format!("{} below quorum", judgement.quorum - voters.online)
         }
-        0 => "No node".to_owned(),
+        0 => "0 nodes".to_owned(),
         some => count(some, "node"),
     };
     let (quorum, total, online) = (judgement.quorum, voters.total, voters.online);
@@ -238,10 +238,10 @@ pub(crate) fn spare(view: &ClusterView, judgement: &Judgement) -> v1::Spare {
     } else if let Some(factor) = spread.filter(|&factor| factor < total && online >= quorum) {
         format!("Each partition needs {} of its {factor} nodes", factor / 2 + 1)
     } else if online == total {
-        format!("{quorum} of {total} are needed")
+        format!("Quorum is {quorum} of {total}")
     } else {
         let are = if online == 1 { "is" } else { "are" };
-        format!("{quorum} of {total} are needed, and {online} {are} online")
+        format!("Quorum is {quorum} of {total}, and {online} {are} online")
     };
     v1::Spare { nodes: u32::try_from(judgement.to_spare).unwrap_or(u32::MAX), headline, text, marks: marks.collect() }
 }

@@ -1,7 +1,7 @@
-//! The one judge: what is wrong with the cluster, since when, what it means, and what to do next. Page, command line and monitor only show
-//! what it says.
+//! Diagnoses the cluster: its problems, their impact and their remedies. The console, the CLI and the monitor only
+//! display the result.
 //!
-//! A pure function of what this node knows. Non-goals: asking anybody, and remembering.
+//! The diagnosis is a pure function of what this node knows. This module sends no requests and keeps no state.
 
 pub(crate) mod bft;
 mod chains;
@@ -25,41 +25,42 @@ use mareedb_ipc::wire::peer::DownReason;
 use mareedb_ipc::wire::view::{ClusterView, MemberView};
 use std::collections::BTreeMap;
 
-/// What the judge looks at.
+/// The input to a diagnosis, in addition to the cluster view.
 pub(crate) struct Scene<'a> {
-    /// Now, in milliseconds since 1970.
+    /// The current Unix time in milliseconds.
     pub(crate) now_ms: u64,
-    /// Why there is no connection to an address; `None`: there is one, or it was not tried.
+    /// The reason why each address is unreachable. Connected and untried addresses have no entry.
     pub(crate) unreachable: BTreeMap<String, DownReason>,
-    /// What members told of themselves, by name.
+    /// The latest report from each member, by name.
     pub(crate) told: &'a BTreeMap<String, Told>,
-    /// How often the daemons of members were started again in the last ten minutes, in the order of [`mareedb_ipc::Role::DAEMONS`].
+    /// Each member's daemon restart counts over the last ten minutes, in the order of [`mareedb_ipc::Role::DAEMONS`].
     pub(crate) restarts: BTreeMap<String, [u32; 3]>,
-    /// When this node has last missed each member, or has begun to look. It has heard those that are online ever since.
+    /// When this node last saw each member offline, or first observed it. Online members have been reachable ever
+    /// since.
     pub(crate) missed_ms: BTreeMap<String, u64>,
-    /// The groups that have a chain.
+    /// The TamperLock chains of the groups that have one.
     pub(crate) chains: Vec<v1::Chain>,
     /// Whether this node is in BFT mode.
     pub(crate) is_bft: bool,
-    /// Whether a restore is under way.
+    /// Whether a restore is in progress.
     pub(crate) is_restoring: bool,
     /// Whether this node requires TLS.
     pub(crate) requires_tls: bool,
 }
 
-/// Who was not heard for so long is silent.
+/// Time without contact after which a peer counts as unreachable.
 pub(crate) const SILENT_MS: u64 = 2_000;
-/// What a member told is old after this time: it is asked every ten seconds.
+/// Age at which a member's report becomes stale. Members are polled every ten seconds.
 const TOLD_LATELY_MS: u64 = 25_000;
 
 impl Scene<'_> {
-    /// What a member told of itself lately.
+    /// Returns a member's statistics, unless its report is stale.
     pub(crate) fn told_lately(&self, node: &str) -> Option<&v1::VitalsResponse> {
         let told = self.told.get(node)?;
         (self.now_ms.saturating_sub(told.at_ms) < TOLD_LATELY_MS).then_some(&told.vitals)
     }
 
-    /// Whether a node hears another one, by what it told lately; `None`: not known.
+    /// Returns whether `node` recently reported contact with `other`, or `None` if that is unknown.
     fn hears(&self, node: &str, other: &str) -> Option<bool> {
         let told = self.told_lately(node)?;
         let heard = told.heard.iter().find(|heard| heard.node == other)?;
@@ -70,15 +71,16 @@ impl Scene<'_> {
         self.missed_ms.get(&member.name).copied().unwrap_or(0)
     }
 
-    /// Whether a member does not hear another one, though this node has heard both for long enough: what it told while one of them was away, or had
-    /// just come back, says nothing of the link between them.
+    /// Returns whether `member` cannot reach `other`, although both have been reachable from this node for long enough.
+    /// A report from while either was offline, or had just returned, is no evidence about the link between them.
     fn is_cut_from(&self, member: &MemberView, other: &MemberView) -> bool {
         let settled_ms = self.missed_ms(member).max(self.missed_ms(other)) + 2 * SILENT_MS;
         let is_news = self.told.get(&member.name).is_some_and(|told| told.at_ms > settled_ms);
         member.online && other.online && is_news && self.hears(&member.name, &other.name) == Some(false)
     }
 
-    /// Whether a member that this node hears has heard another one since that fell silent here: then only the way between them is cut.
+    /// Returns whether the online member `third` has had contact with `other` since this node lost it. If so, only this
+    /// node's link to `other` is down.
     fn still_hears(&self, third: &MemberView, other: &MemberView) -> bool {
         let told = self.told.get(&third.name).filter(|_| third.online);
         let heard_at = told.and_then(|told| {
@@ -86,21 +88,21 @@ impl Scene<'_> {
             let heard = heard.find(|heard| heard.node == other.name)?;
             told.at_ms.checked_sub(heard.last_contact_ms?)
         });
-        // Its silence says nothing of the time in which this node missed the third one, too.
+        // Ignore the period in which this node could not reach `third` either.
         let silent_since =
             self.now_ms.saturating_sub(other.last_contact_ms.unwrap_or(u64::MAX)).max(self.missed_ms(third));
         heard_at.is_some_and(|at| at > silent_since.saturating_add(SILENT_MS))
             && self.hears(&third.name, &other.name) == Some(true)
     }
 
-    /// A third member that hears this node and another one, which this one does not hear.
+    /// Returns a third member that can reach both this node and `other`, which this node cannot reach.
     fn between<'v>(&self, view: &'v ClusterView, other: &MemberView) -> Option<&'v MemberView> {
         let thirds = view.members.iter().filter(|third| Some(third.id) != view.me.id && third.id != other.id);
         let mut thirds = thirds.filter(|third| self.hears(&third.name, &view.me.name) == Some(true));
         thirds.find(|third| self.still_hears(third, other))
     }
 
-    /// A member that this node hears and that has a leader, and that leader, which this one does not hear.
+    /// Returns a reachable member and its leader, if that leader is unreachable from this node.
     fn led_elsewhere<'v>(&self, view: &'v ClusterView) -> Option<(&'v MemberView, &'v MemberView)> {
         let others = view.members.iter().filter(|member| member.online);
         let mut others = others.filter(|member| Some(member.id) != view.me.id);
@@ -112,7 +114,8 @@ impl Scene<'_> {
         })
     }
 
-    /// What a step takes usually: on this node, or on the quickest other one, if that is less; 0: not known.
+    /// Returns the baseline latency of a write step: the lower of `node`'s own baseline and the current latency of the
+    /// fastest other node. Returns 0 if it is unknown.
     pub(crate) fn usual_us(&self, node: &str, step: usize) -> u64 {
         let own = self.told_lately(node).and_then(|told| told.usual_us.get(step));
         let others = self.told.keys().filter(|name| *name != node);
@@ -126,47 +129,48 @@ impl Scene<'_> {
     }
 }
 
-/// What the judge says.
+/// The result of diagnosing the cluster.
 pub(crate) struct Judgement {
     pub(crate) verdict: Verdict,
-    /// Why the cluster is not healthy.
+    /// The reasons why the cluster is not healthy.
     pub(crate) reasons: Vec<v1::Reason>,
-    /// What an operator may want to do or know, also for a healthy cluster.
+    /// Findings that do not affect the verdict. A healthy cluster can have them too.
     pub(crate) notices: Vec<v1::Reason>,
     pub(crate) quorum: usize,
     /// How many more members may fail before the quorum is lost.
     pub(crate) to_spare: usize,
-    /// Whether a group has too few voters whose disks take writes.
+    /// Whether a group has too few voters with writable disks for a quorum.
     pub(crate) writes_wait: bool,
-    /// Members that are online and no spare: they may be gone at the next moment, or their copy is wrong.
+    /// Online members that do not count towards fault tolerance, because they may fail at any moment or have a bad
+    /// replica.
     pub(crate) unsteady: Vec<String>,
-    /// Members that have a copy in quarantine.
+    /// Members that have a quarantined replica.
     pub(crate) quarantined: Vec<String>,
 }
 
 impl Judgement {
-    /// All that somebody has to act on.
+    /// Returns the findings that require operator action.
     pub(crate) fn wrong(&self) -> Vec<&v1::Reason> {
         let all = self.reasons.iter().chain(&self.notices);
         all.filter(|reason| reason.level != level::INFO).collect()
     }
 
-    /// What somebody has to act on, and what else there is to know.
+    /// Splits the findings into those that require action and those that are informational.
     pub(crate) fn split(&self) -> (Vec<v1::Reason>, Vec<v1::Reason>) {
         let all = self.reasons.iter().chain(&self.notices).cloned();
         let (mut findings, notices): (Vec<_>, Vec<_>) = all.partition(|reason| reason.level != level::INFO);
-        // First what can be started, then what is left without it.
+        // List the nodes to start first, and the options that remain without a quorum last.
         findings.sort_by_key(|found| found.code == "NO_QUORUM");
         (findings, notices)
     }
 }
 
-/// Judges a cluster by the view of consensusd and by what its members tell.
+/// Diagnoses the cluster from consensusd's view and the members' reports.
 ///
-/// `by_vitals`: what [`by_vitals`] has found.
+/// `report_findings` is the result of [`report_findings`].
 pub(crate) fn judge(scene: &Scene<'_>, view: &ClusterView, by_vitals: Vec<v1::Reason>) -> Judgement {
     let (mut verdict, mut reasons) = findings::verdict(scene, view);
-    // It acknowledges nothing, which is more than a notice.
+    // A node with a full disk cannot acknowledge writes, so the finding affects the verdict.
     let (full, by_vitals): (Vec<_>, Vec<_>) = by_vitals.into_iter().partition(|found| found.code == "DISK_FULL");
     let (expiring, by_vitals): (Vec<_>, Vec<_>) = by_vitals
         .into_iter()
@@ -175,7 +179,7 @@ pub(crate) fn judge(scene: &Scene<'_>, view: &ClusterView, by_vitals: Vec<v1::Re
     if verdict == Verdict::Healthy && !(full.is_empty() && of_chains.is_empty() && expiring.is_empty()) {
         verdict = Verdict::Degraded;
     }
-    // Where a quarantine is the cause, neither an election nor patience helps.
+    // If a quarantine is the cause, neither an election nor waiting will help.
     if of_chains.iter().any(|found| found.level == level::BAD) {
         verdict = Verdict::NoQuorum;
         reasons.retain(|found| found.code != "NO_LEADER");
@@ -205,14 +209,14 @@ pub(crate) fn judge(scene: &Scene<'_>, view: &ClusterView, by_vitals: Vec<v1::Re
     let to_spare = if verdict == Verdict::NoQuorum {
         0
     } else {
-        // A disk stands still, too, while the storaged of its node starts again: that node fails once.
+        // A disk also appears stalled while storaged restarts. Count such a node as one failure.
         let is_steady = |member: &MemberView| {
             // MEM-9: a member counts only while it is shown to replicate.
             let lags = member.lag_ms.is_some_and(|lag| lag > LAGGING_MS);
             member.online && !member.disk_stalled && !lags && !unsteady.contains(&member.name)
         };
         let steady = view.members.iter().filter(|member| votes(view, member) && is_steady(member));
-        // The weakest partition counts.
+        // The least redundant partition determines the result.
         let spares = partitions()
             .map(|group| crate::view::able_voters(view, group, is_steady))
             .map(|(able, quorum)| able.saturating_sub(quorum));
@@ -233,11 +237,11 @@ pub(crate) fn judge(scene: &Scene<'_>, view: &ClusterView, by_vitals: Vec<v1::Re
     }
 }
 
-/// What a node told of itself.
+/// The statistics that a node reported about itself.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Told {
     pub(crate) vitals: v1::VitalsResponse,
-    /// When that arrived, in milliseconds since 1970 by this node's clock.
+    /// When the report arrived, in Unix milliseconds on this node's clock.
     pub(crate) at_ms: u64,
     pub(crate) round_trip_us: u64,
 }

@@ -1,4 +1,4 @@
-//! What is wrong by what members tell of themselves, though the cluster works.
+//! Detects problems that members report about themselves while the cluster is still available.
 
 use super::Scene;
 use super::explain::{Explain, finding};
@@ -12,18 +12,18 @@ use mareedb_ipc::wire::view::{ClusterView, MemberView};
 
 const CRASH_LOOP: &str = "docs/runbooks/crash-loop.md";
 
-/// More restarts of a daemon than this, within ten minutes, are no accident.
+/// A daemon that restarts more often than this within ten minutes is in a crash loop.
 const RESTARTS_MAX: u32 = 3;
-/// A daemon that has run for so long keeps dying no more.
+/// Time since a daemon's last exit after which its crash loop counts as over.
 const DYING_MS: u64 = 120_000;
-/// A log write that takes longer is slow on any disk that is made for this.
+/// Log write latency that counts as slow on any disk suitable for a database.
 const SLOW_WRITE_US: u64 = 51_200;
-/// And one that takes this many times the usual.
+/// Factor by which the latency must also exceed the baseline.
 const SLOW_FACTOR: u64 = 3;
-/// Of fewer log writes within a minute one may be late: "1 of 100" says nothing then.
+/// Minimum number of log writes per minute for a meaningful p99. With fewer, a single slow write determines it.
 const LOG_WRITES_MIN: u64 = 100;
 
-/// What members tell of themselves that somebody has to look at, though the cluster works.
+/// Returns the problems in the members' reports that need attention even though the cluster is available.
 pub(crate) fn by_vitals(scene: &Scene<'_>, view: &ClusterView) -> Vec<v1::Reason> {
     let mut found = Vec::new();
     for member in &view.members {
@@ -31,7 +31,7 @@ pub(crate) fn by_vitals(scene: &Scene<'_>, view: &ClusterView) -> Vec<v1::Reason
             continue;
         };
         let restarts = scene.restarts.get(&member.name).into_iter().flatten();
-        // Also of a node that counts as down at this moment: it comes and goes.
+        // Check offline members too, since a crash-looping node goes up and down.
         for (role, restarts) in Role::DAEMONS.iter().zip(restarts) {
             if *restarts > RESTARTS_MAX && has_died_lately(told, role.name()) {
                 found.push(keeps_dying(&member.name, role.name(), *restarts, told));
@@ -52,17 +52,18 @@ pub(crate) fn by_vitals(scene: &Scene<'_>, view: &ClusterView) -> Vec<v1::Reason
     found
 }
 
-/// A node has less free disk space than the reserve for deletes and their cleanup.
+/// Returns the finding for a node that has less free disk space than the reserve for deletes and their cleanup.
 pub(crate) fn disk_low(name: &str) -> v1::Reason {
     let means = "Puts are rejected unless a quorum has more space. Delete keys, or grow the volume.";
     finding("DISK_LOW", format!("the disk of {name} is nearly full: puts are rejected unless a quorum has more space"))
         .on(name)
         .says(format!("The disk of {name} is nearly full"), means)
-        .run(format!("See how much is free, on {name}:"), "df -h")
+        .run(format!("Check the free space on {name}:"), "df -h")
         .see("docs/runbooks/disk-full.md")
 }
 
-/// Pairs of members that this node hears, and that do not hear each other. One that falls behind for that is told as such.
+/// Returns a finding for each pair of online peers that cannot reach each other. Lagging members are skipped because
+/// they are reported separately.
 fn cut_links(scene: &Scene<'_>, view: &ClusterView) -> Vec<v1::Reason> {
     let others = view.members.iter().filter(|member| {
         let is_here = Some(member.id) == view.me.id;
@@ -77,7 +78,8 @@ fn cut_links(scene: &Scene<'_>, view: &ClusterView) -> Vec<v1::Reason> {
         .collect()
 }
 
-/// Whether a daemon has ended in the last minutes: what was restarted often and runs since is well.
+/// Returns whether a daemon exited within `CRASH_LOOP_RESET_MS`, or its last exit is unknown. A daemon that has been
+/// running for longer has recovered.
 fn has_died_lately(told: &v1::VitalsResponse, daemon: &str) -> bool {
     let daemons = told.status.iter().flat_map(|status| &status.daemons);
     let exit = daemons.filter(|status| status.name == daemon).find_map(|status| status.last_exit.as_ref());
@@ -90,26 +92,26 @@ fn keeps_dying(node: &str, daemon: &str, restarts: u32, told: &v1::VitalsRespons
     let why = exit.map_or_else(String::new, |exit| format!(" {}", sentence(&bounded(&exit.reason))));
     let found = finding(
         "CRASH_LOOP",
-        format!("{daemon} of {node} was started again {restarts} times in the last 10 min"),
+        format!("{daemon} on {node} restarted {restarts} times in the last 10 min"),
     )
     .on(node)
     .says(
-        format!("{daemon} on {node} keeps dying"),
-        format!("It was started again {restarts} times in the last 10 min.{why} What it was told meanwhile waits in memory, and is done once it is back."),
+        format!("{daemon} on {node} keeps crashing"),
+        format!("It restarted {restarts} times in the last 10 min.{why} Messages for it are queued in memory and processed once it is running again."),
     )
     .see(CRASH_LOOP);
     if exit.and_then(|exit| exit.signal) == Some(9) {
         return found
             .run(
-                format!("See whether the kernel ended it for want of memory, on {node}:"),
+                format!("Check for out-of-memory kills on {node}:"),
                 "journalctl -k --since -15min | grep -i 'out of memory'",
             )
-            .run("See what else uses the memory there:", "ps -eo rss,comm --sort=-rss | head");
+            .run("Check which processes use the most memory:", "ps -eo rss,comm --sort=-rss | head");
     }
-    found.run(format!("See what it says, on {node}:"), "journalctl -u mareedb -n 50")
+    found.run(format!("Check the logs on {node}:"), "journalctl -u mareedb -n 50")
 }
 
-/// Whether log writes of a node take long for any disk, whatever is usual there.
+/// Returns whether a node's log write latency exceeds the absolute threshold, regardless of its baseline.
 pub(crate) fn has_slow_disk(scene: &Scene<'_>, node: &str) -> bool {
     let told = scene.told_lately(node);
     let takes = told.and_then(|told| told.step_us.get(DISK));
@@ -118,22 +120,22 @@ pub(crate) fn has_slow_disk(scene: &Scene<'_>, node: &str) -> bool {
 
 fn slow_disk(scene: &Scene<'_>, node: &str, told: &v1::VitalsResponse) -> Option<v1::Reason> {
     let takes = *told.step_us.get(DISK)?;
-    // A disk that was always slow is told by the others'.
+    // The baseline includes the other nodes, which exposes a disk that has always been slow.
     let usual = scene.usual_us(node, DISK);
     let are_many = told.disk_writes >= LOG_WRITES_MIN;
     if !are_many || takes <= SLOW_WRITE_US || usual == 0 || takes <= usual.saturating_mul(SLOW_FACTOR) {
         return None;
     }
     let (takes, usual) = (micros(takes), micros(usual));
-    let what = format!("1 of 100 log writes of {node} takes {takes} or more, usually {usual}");
+    let what = format!("p99 log write latency on {node} is {takes} (baseline {usual})");
     Some(
         finding("DISK_SLOW", what)
             .on(node)
             .says(
                 format!("The disk of {node} is slow"),
-                format!("1 of 100 log writes takes {takes} or more, usually {usual}. Writes wait for it where no majority has a quicker disk."),
+                format!("The p99 log write latency is {takes} (baseline {usual}). Writes are delayed unless a majority has faster disks."),
             )
-            .run(format!("See what keeps it busy, on {node}:"), "iostat -x 1 3; dmesg | tail -20")
+            .run(format!("Check disk activity on {node}:"), "iostat -x 1 3; dmesg | tail -20")
             .see(DISK_FAULT),
     )
 }

@@ -1,4 +1,4 @@
-//! What is wrong with certificates, users and audit logs, by what members tell of themselves.
+//! Detects certificate, authentication and audit log problems in the members' reports.
 
 use super::Scene;
 use super::explain::{Explain, finding, level};
@@ -9,13 +9,13 @@ use mareedb_ipc::wire::view::ClusterView;
 pub(super) const TLS: &str = "docs/runbooks/certificate.md";
 pub(super) const CERTIFICATE_EXPIRES: &str = "CERTIFICATE_EXPIRES";
 const DAY_MS: u64 = 86_400_000;
-/// An expiry is announced this long before, or when a quarter of the lifetime is left if that is later. Tools that renew certificates
-/// usually do so when a third is left.
+/// The threshold for an expiry notice, as a duration and a lifetime divisor: 30 days or a quarter of the lifetime,
+/// whichever is shorter. Renewal tools usually act when a third is left.
 const NOTICE: (u64, u64) = (30 * DAY_MS, 4);
-/// The same for the time from which the cluster is degraded.
+/// The threshold at which an expiring certificate degrades the cluster, in the same form as `NOTICE`.
 const DEGRADED: (u64, u64) = (7 * DAY_MS, 10);
 
-/// SEC-8: the finding for a certificate that expires soon.
+/// SEC-8: returns a finding if the certificate expires soon.
 fn expiry(node: &str, certificate: &v1::NeededCertificate, now_ms: u64) -> Option<v1::Reason> {
     let left_ms = certificate.expires_unix_ms.saturating_sub(now_ms);
     let lifetime_ms = certificate.expires_unix_ms.saturating_sub(certificate.begins_unix_ms);
@@ -23,17 +23,17 @@ fn expiry(node: &str, certificate: &v1::NeededCertificate, now_ms: u64) -> Optio
     if certificate.expires_unix_ms == 0 || !is_within(NOTICE) {
         return None;
     }
-    let with_grace = "From then on clients reject the node. Other nodes accept it for 30 days more.";
+    let with_grace = "After expiry, clients reject the node. Other nodes accept it for another 30 days.";
     let (which, effect) = match certificate.kind.as_str() {
-        "ca" => (format!("a CA above the certificate of {node}"), with_grace),
-        "public" => (format!("the certificate in tls.public_file of {node}"), "From then on clients reject the node."),
+        "ca" => (format!("a CA in the certificate chain of {node}"), with_grace),
+        "public" => (format!("the certificate in tls.public_file of {node}"), "After expiry, clients reject the node."),
         _ => (format!("the certificate of {node}"), with_grace),
     };
-    let ends = if left_ms == 0 { "has ended" } else { "ends" };
+    let ends = if left_ms == 0 { "expired" } else { "expires" };
     let what = format!("{which} {ends} on {:.10}", mareedb_api::time::show(certificate.expires_unix_ms));
     let remedy = match certificate.kind.as_str() {
-        "ca" => " Get a new certificate from a CA that lasts longer.",
-        "public" => " Renew it where it was issued, and replace that file. The node needs no restart.",
+        "ca" => " Get a new certificate from a CA that expires later.",
+        "public" => " Renew the certificate with its issuer and replace the file. No restart is needed.",
         _ => "",
     };
     let found = finding(CERTIFICATE_EXPIRES, &what)
@@ -44,14 +44,14 @@ fn expiry(node: &str, certificate: &v1::NeededCertificate, now_ms: u64) -> Optio
     let install = format!("maree-db-cli cert install {node}.pem");
     Some(match certificate.kind.as_str() {
         "public" => found,
-        "ca" => found.run(format!("With a certificate of a CA that lasts longer, on {node}:"), install),
+        "ca" => found.run(format!("On {node}, install a certificate from a CA that expires later:"), install),
         _ => found
-            .run("Where the CA's key is:", format!("maree-db-cli cert renew {node}.pem"))
+            .run("On the host that has the CA key:", format!("maree-db-cli cert renew {node}.pem"))
             .run(format!("Then on {node}:"), install),
     })
 }
 
-/// The findings for a node's certificates that expire soon.
+/// Returns the findings for a node's certificates that expire soon.
 pub(crate) fn expiries(node: &str, told: &v1::Security, now_ms: u64) -> Vec<v1::Reason> {
     // Release 0.2.0 reports only the earliest expiry.
     let only = [v1::NeededCertificate { expires_unix_ms: told.certificate_expires_unix_ms, ..Default::default() }];
@@ -59,14 +59,14 @@ pub(crate) fn expiries(node: &str, told: &v1::Security, now_ms: u64) -> Vec<v1::
     all.iter().filter_map(|certificate| expiry(node, certificate, now_ms)).collect()
 }
 
-/// A node that is not connected for TLS.
+/// Returns the finding for a peer that is disconnected because of a TLS failure.
 pub(super) fn tls_fails(code: &str, node: &str, other: &str) -> v1::Reason {
-    finding(code, format!("{other} is not connected: TLS fails between {node} and it"))
+    finding(code, format!("{other} is not connected: its TLS connection with {node} is failing"))
         .says(
-            format!("TLS fails between {node} and {other}"),
-            "One does not take the other's certificate, or requires TLS where the other has none.",
+            format!("TLS is failing between {node} and {other}"),
+            "One node rejects the other's certificate, or requires TLS while the other does not use it.",
         )
-        .run("See why, on each of the two:", "maree-db-cli node status")
+        .run("Check the cause on both nodes:", "maree-db-cli node status")
         .see(TLS)
 }
 
@@ -76,11 +76,11 @@ fn of_member(node: &str, told: &v1::Security, now_ms: u64) -> impl Iterator<Item
         (!why.is_empty()).then(|| finding(code, format!("{headline}: {why}")).on(node).says(headline, sentence(&why)))
     };
     [
-        problem("CERTIFICATE_NOT_TAKEN", format!("{node} keeps its old certificate"), &told.certificate_problem)
+        problem("CERTIFICATE_NOT_TAKEN", format!("{node} is still using its old certificate"), &told.certificate_problem)
             .map(|it| it.see(TLS)),
         problem(
             "TLS_FAILS",
-            format!("TLS from {node} to another node fails"),
+            format!("TLS from {node} to another node is failing"),
             told.tls_problems.first().map_or("", String::as_str),
         )
         .map(|it| it.see(TLS)),
@@ -99,8 +99,8 @@ pub(super) fn findings(scene: &Scene<'_>, view: &ClusterView) -> Vec<v1::Reason>
     let mut found: Vec<_> = all.iter().flat_map(|(node, told)| of_member(node, told, scene.now_ms)).collect();
     let has_users = |told: &v1::Security| matches!(told.auth_mode.as_str(), "on" | "closed");
     for (node, _) in all.iter().filter(|(_, told)| all.len() > 1 && has_users(told) && told.tls_mode != "required") {
-        let what = format!("the cluster has users, and {node} does not require TLS: set tls.mode = \"required\" there");
-        let means = "It rejects requests without TLS all the same. Set tls.mode = \"required\" there, and restart it.";
+        let what = format!("the cluster has users, but {node} does not require TLS: set tls.mode = \"required\" on that node");
+        let means = "It rejects requests without TLS regardless. Set tls.mode = \"required\" on that node and restart it.";
         let notice = finding("TLS_NOT_REQUIRED", what).level(level::INFO).on(node);
         found.push(notice.says(format!("{node} does not require TLS"), means).see("docs/users.md"));
     }
@@ -108,8 +108,8 @@ pub(super) fn findings(scene: &Scene<'_>, view: &ClusterView) -> Vec<v1::Reason>
     if let Some((open, _)) =
         all.iter().find(|it| !is_closed(it)).filter(|_| scene.is_bft && all.iter().any(|it| is_closed(&it)))
     {
-        let what = format!("{open} serves callers without credentials, and other nodes do not");
-        let means = "In BFT mode each node has users of its own, and all have the same keys.";
+        let what = format!("{open} accepts requests without credentials, unlike other nodes");
+        let means = "In BFT mode, each node has its own users, but all nodes serve the same data.";
         found.push(
             finding("MEMBER_OPEN", &what)
                 .on(open)

@@ -1,4 +1,4 @@
-//! Announces this node by multicast DNS, and listens for the others.
+//! Announces this node and discovers others over multicast DNS.
 
 use super::{Discovery, Found};
 use crate::daemons::Calls;
@@ -15,21 +15,21 @@ use tokio::net::lookup_host;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
-/// What is looked for, and announced.
+/// The service type that nodes announce and browse for.
 const SERVICE: &str = "_mareedb._tcp.local.";
-/// The first list goes to consensusd after this time, since a restarted gatewayd has heard of nobody yet.
+/// Delay before the first peer list is sent to consensusd. A restarted gatewayd needs time to rediscover its peers.
 const FIRST_LIST: Duration = Duration::from_secs(2);
-/// Everybody is asked again while this node has no cluster: a network that was cut may be whole.
+/// Query interval while this node has no cluster. Queries are repeated because a network partition may have healed.
 const ASK_AGAIN: Duration = Duration::from_secs(15);
-/// And when it has one.
+/// Query interval once this node belongs to a cluster.
 const ASK_SELDOM: Duration = Duration::from_secs(60);
-/// How long an announcement holds, in seconds, when its node vanishes.
+/// TTL of an announcement in seconds. It limits how long a vanished node stays listed.
 const LASTS_S: u32 = 120;
-/// How long to wait before another attempt, as while an interface is down.
+/// Delay before retrying after a failure, such as an interface being down.
 const RETRY: Duration = Duration::from_secs(2);
-/// How long the last announcement, that this node leaves, may take.
+/// Timeout for sending the goodbye announcement at shutdown.
 const GOODBYE: Duration = Duration::from_millis(300);
-/// Longest name that is shown.
+/// Maximum displayed length of a node name.
 const NAME_MAX: usize = 63;
 
 /// The parts of the gateway that the search reads and updates.
@@ -40,7 +40,7 @@ pub(crate) struct SearchContext {
     pub(crate) config: Config,
 }
 
-/// Looks for other nodes until the stop, if the configuration asks for it.
+/// Discovers other nodes until shutdown. Returns immediately if discovery is disabled.
 pub(crate) async fn search(context: Arc<SearchContext>, mut stop: watch::Receiver<bool>) {
     let Some(cluster) = context.discovery.cluster.clone() else {
         return;
@@ -55,7 +55,7 @@ pub(crate) async fn search(context: Arc<SearchContext>, mut stop: watch::Receive
                 },
                 Err(error) => error.to_string(),
             },
-            None => "no interface has this node's address, server.advertise_addr".to_owned(),
+            None => "no network interface has this node's address (server.advertise_addr)".to_owned(),
         };
         if problem != last_problem {
             tracing::warn!("other nodes cannot be discovered: {problem}");
@@ -68,7 +68,7 @@ pub(crate) async fn search(context: Arc<SearchContext>, mut stop: watch::Receive
     }
 }
 
-/// The interface by which others reach this node, which may be configured by its name.
+/// Returns the interface that has this node's advertised address, which may be configured as a host name.
 async fn own_interface(context: &SearchContext) -> Option<Interface> {
     let (server, port) = (&context.config.server, context.config.cluster.consensus_port);
     let host = server.advertise_addr.as_deref()?;
@@ -77,11 +77,11 @@ async fn own_interface(context: &SearchContext) -> Option<Interface> {
     context.discovery.find_interface(&own)
 }
 
-/// The library's thread, which has to be told to end.
+/// Owns the mDNS library's thread, which must be shut down explicitly.
 struct Daemon(ServiceDaemon);
 impl Drop for Daemon {
     fn drop(&mut self) {
-        // It may have ended.
+        // The thread may have exited already.
         let _ = self.0.shutdown();
     }
 }
@@ -113,7 +113,7 @@ impl Search {
         })
     }
 
-    /// Announces this node and takes what others announce, until the stop.
+    /// Announces this node and processes the announcements of others until shutdown.
     async fn run(&mut self, stop: &mut watch::Receiver<bool>) -> Result<(), Error> {
         let context = self.context.clone();
         let mut identities = context.peers.identities();
@@ -128,7 +128,7 @@ impl Search {
                     is_news |= self.take(event.map_err(|_| Error::DaemonShutdown)?);
                 }
                 change = self.changes.recv_async() => {
-                    // What was announced over the interface is forgotten, and it may come back as another one.
+                    // Start over: the interface's announcements are lost, and it may return as a different interface.
                     if let DaemonEvent::IpDel(gone) = change.map_err(|_| Error::DaemonShutdown)?
                         && gone == self.interface.address
                     {
@@ -145,7 +145,7 @@ impl Search {
         }
     }
 
-    /// Says goodbye, so that the others forget this node at once.
+    /// Sends a goodbye announcement so that peers drop this node immediately.
     async fn end(self) {
         if let Ok(ended) = self.daemon.0.shutdown() {
             let _ = timeout(GOODBYE, ended.recv_async()).await;
@@ -157,31 +157,31 @@ impl Search {
         SocketAddr::new(self.interface.address, port)
     }
 
-    /// Announces this node as it is now, once consensusd has said who it is.
+    /// Announces this node's current identity. Does nothing until consensusd has provided it.
     fn announce(&self) -> Result<(), Error> {
         let Some(hello) = self.context.peers.hello(None) else {
             return Ok(());
         };
         let me = hello.identity;
-        // A node that was removed has none.
+        // A removed node has no incarnation.
         if me.incarnation == RandomId(0) {
             return Ok(());
         }
         self.daemon.0.register(announcement(&me, &self.cluster, self.own_addr())?)
     }
 
-    /// Asks everybody anew. `true`: a node is not there any more.
+    /// Queries the network again. Returns true if a known node has disappeared.
     fn ask(&mut self) -> Result<bool, Error> {
         let identity = self.context.peers.hello(None).map(|hello| hello.identity);
         let has_formed = identity.is_some_and(|me| me.cluster.is_some());
         self.ask_at = Instant::now() + if has_formed { ASK_SELDOM } else { ASK_AGAIN };
         let has_lost = self.context.discovery.forget_unheard();
-        // Nodes that are there are reported again.
+        // Browsing again reports every node that is still present.
         self.heard = self.daemon.0.browse(SERVICE)?;
         Ok(has_lost)
     }
 
-    /// `true`: other nodes are known now, or in another state.
+    /// Handles an mDNS event. Returns true if the known nodes or their state changed.
     fn take(&self, event: ServiceEvent) -> bool {
         let discovery = &self.context.discovery;
         match event {
@@ -204,7 +204,7 @@ impl Search {
     }
 }
 
-/// This node's announcement. Keys: docs/formats/discovery.md.
+/// Builds this node's announcement. The TXT keys are described in docs/formats/discovery.md.
 fn announcement(me: &NodeIdentity, cluster: &str, own: SocketAddr) -> Result<ServiceInfo, Error> {
     let instance = me.incarnation.to_string();
     let mut keys = vec![("txtvers", "1".to_owned()), ("name", me.name.clone()), ("cluster", cluster.to_owned())];
@@ -216,7 +216,7 @@ fn announcement(me: &NodeIdentity, cluster: &str, own: SocketAddr) -> Result<Ser
     Ok(info)
 }
 
-/// The node that an announcement shows; `None`: it is this one, or elsewhere than on this network.
+/// Parses an announcement. Returns `None` if it describes this node or one outside the local subnet.
 fn found(service: &ResolvedService, cluster: &str, interface: &Interface, own: SocketAddr) -> Option<Found> {
     let key = |key: &str| service.get_property_val_str(key);
     let addresses = service.addresses.iter();

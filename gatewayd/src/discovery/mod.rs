@@ -1,6 +1,8 @@
-//! Discovery, with `cluster.auto_discover`: nodes of one `cluster.name` find each other by multicast DNS on the network that they share.
+//! Implements `cluster.auto_discover`: nodes with the same `cluster.name` find each other on their local network over
+//! multicast DNS.
 //!
-//! What is found gets a connection and no trust: consensusd treats the addresses like `cluster.peers`. Format: docs/formats/discovery.md.
+//! Discovery grants no trust: consensusd treats discovered addresses like those in `cluster.peers`. The format is
+//! described in docs/formats/discovery.md.
 
 mod mdns;
 
@@ -18,40 +20,41 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
-/// Without another node for so long, the status says why that may be.
+/// Time without finding a peer after which the status lists possible causes.
 const NOBODY_AFTER: Duration = Duration::from_secs(10);
-/// The interface is looked for at the start.
+/// Time allowed for finding the network interface at startup.
 const STARTS: Duration = Duration::from_secs(1);
-/// Bound on the nodes that are found, and on those of other clusters: anybody on the network may announce some.
+/// Maximum number of discovered nodes, counted separately for this cluster name and for all others. Any host on the
+/// network can send announcements.
 const FOUND_MAX: usize = 64;
 
 /// A node that has announced itself.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Found {
-    /// Its `cluster.node_id`, or host name.
+    /// The node's `cluster.node_id` or host name.
     pub name: String,
-    /// `ip:port` for peers.
+    /// The node's peer address, as `ip:port`.
     pub addr: String,
-    /// Its cluster; `None`: it has none yet.
+    /// The node's cluster id, or `None` if it has no cluster yet.
     pub cluster: Option<RandomId>,
-    /// Whether its `cluster.name` is that of this node.
+    /// Whether the node has the same `cluster.name` as this one.
     pub is_ours: bool,
 }
 
-/// An announcement, and whether it was heard since everybody was last asked.
+/// A discovered node, and whether it has announced itself since the last query.
 struct Heard {
     node: Found,
     is_fresh: bool,
 }
 
-/// What is known of the nodes on this network.
+/// The nodes discovered on the local network.
 pub struct Discovery {
-    /// `cluster.name`; `None`: nobody is looked for.
+    /// The value of `cluster.name`, or `None` if discovery is disabled.
     cluster: Option<String>,
-    /// The interface by which others reach this node; `None`: none was found yet.
+    /// The interface through which peers reach this node, if it has been found.
     interface: Mutex<Option<Interface>>,
     began: Instant,
-    /// By the names of their announcements.
+    /// Discovered nodes, keyed by the name of their announcement.
     nodes: Mutex<BTreeMap<String, Heard>>,
 }
 
@@ -61,7 +64,7 @@ fn list(items: impl Iterator<Item = impl ToString>) -> String {
 }
 
 impl Discovery {
-    /// Begins with nobody.
+    /// Creates the discovery state with no known nodes.
     pub fn new(config: &Config) -> Discovery {
         let cluster = &config.cluster;
         Discovery {
@@ -80,7 +83,7 @@ impl Discovery {
         found
     }
 
-    /// Takes an announcement. `true`: it is news.
+    /// Records an announcement. Returns true if it added or changed a node.
     fn announced(&self, key: &str, node: Found) -> bool {
         let mut nodes = self.nodes.lock();
         let alike = nodes.values();
@@ -93,7 +96,7 @@ impl Discovery {
         before.is_none_or(|before| before.node != node)
     }
 
-    /// Forgets who was not heard since the last call. `true`: there was somebody.
+    /// Removes the nodes that have not announced themselves since the last call. Returns true if there were any.
     fn forget_unheard(&self) -> bool {
         let mut nodes = self.nodes.lock();
         let before = nodes.len();
@@ -101,12 +104,12 @@ impl Discovery {
         nodes.len() < before
     }
 
-    /// An announcement has ended. `true`: it was known.
+    /// Removes an announcement. Returns true if it was known.
     fn ended(&self, key: &str) -> bool {
         self.nodes.lock().remove(key).is_some()
     }
 
-    /// Where nodes of this cluster are found, and those of others.
+    /// Returns the addresses of the nodes with this cluster name, and those of all other nodes.
     fn addrs(&self) -> (Vec<String>, Vec<String>) {
         let nodes = self.nodes.lock();
         let nodes = nodes.values().map(|heard| &heard.node);
@@ -118,12 +121,12 @@ impl Discovery {
         };
         let ours: Vec<String> = addrs(ours);
         let mut others: Vec<String> = addrs(others);
-        // Its announcement under an earlier name may still be there.
+        // A node's announcement under a previous cluster name may not have expired yet.
         others.retain(|addr| !ours.contains(addr));
         (ours, others)
     }
 
-    /// A reason and notices for the status of the cluster. `is_alone`: there is no connection to another node.
+    /// Returns discovery's reason and notices for the cluster status. `is_alone` means that no peer is connected.
     pub fn report(&self, view: &ClusterView, is_alone: bool) -> (Option<v1::Reason>, Vec<v1::Reason>) {
         let Some(cluster) = &self.cluster else {
             return (None, Vec::new());
@@ -138,25 +141,26 @@ impl Discovery {
             let others: Vec<Interface> = others.collect();
             let what = nobody_found(cluster, own.as_ref(), &others);
             finding("NOBODY_FOUND", &what)
-                .says("No other node is found on this network", sentence(&what))
+                .says("No other nodes were found on this network", sentence(&what))
                 .see("docs/discovery.md")
         });
         let rivals = view.me.cluster.map(|mine| self.other_clusters(cluster, mine));
         let is_gone = view.me.cluster.is_some() && self.interface.lock().is_none();
         let gone = (is_gone && self.began.elapsed() >= STARTS).then(|| {
             let what = format!(
-                "{} was started at {}, which no interface of this machine has any more: restart it (systemctl restart mareedb)",
+                "member {} was started with the address {}, which this host no longer has: restart it (systemctl restart mareedb)",
                 view.me.name, view.me.addr
             );
             finding("ADDRESS_GONE", &what)
                 .on(&view.me.name)
-                .says("This machine has another address now", sentence(&what))
-                .run("Restart the node here:", "systemctl restart mareedb")
+                .says("The address of this host has changed", sentence(&what))
+                .run("Restart this node:", "systemctl restart mareedb")
         });
         (nobody.or(gone), rivals.unwrap_or_default())
     }
 
-    /// Other clusters of this name: nodes were started apart, or the network was cut while they formed.
+    /// Returns a finding for each other cluster with the same name. This happens if nodes start separately or the
+    /// network is partitioned during bootstrap.
     fn other_clusters(&self, name: &str, mine: RandomId) -> Vec<v1::Reason> {
         let mut clusters: BTreeMap<RandomId, Vec<String>> = BTreeMap::new();
         for Heard { node, .. } in self.nodes.lock().values() {
@@ -167,35 +171,33 @@ impl Discovery {
         }
         let two = clusters.into_iter().map(|(other, nodes)| {
             let what = format!(
-                "cluster {other} on this network is called {name}, too: {}. If they are to be two, give one of them another cluster.name. If they are to be \
-                 one: stop the nodes whose data is not needed, empty their data directories, start them, and add each here (cluster add-node)",
+                "cluster {other} on this network is also named {name}: {}. To keep both clusters, give one a different cluster.name. To combine them, stop the nodes whose data you do not need, empty their data directories, start them, and add each to this cluster (cluster add-node)",
                 nodes.join(", ")
             );
             finding("TWO_CLUSTERS", &what)
-                .says("Two clusters on this network have one name", sentence(&what))
+                .says("Two clusters on this network have the same name", sentence(&what))
                 .see("docs/discovery.md")
         });
         two.collect()
     }
 }
 
-/// Why nobody may have been found, with the way out.
+/// Explains why discovery may have found no peers, and how to fix it.
 fn nobody_found(cluster: &str, own: Option<&Interface>, others: &[Interface]) -> String {
     let why = match own {
-        None => "this node's address (server.advertise_addr) is that of no interface of this machine, so that nobody can be discovered"
+        None => "peers cannot be discovered because no interface on this host has this node's address (server.advertise_addr)"
             .to_owned(),
         Some(own) if !own.has_multicast => {
-            format!("nobody can be discovered over {own}, which has no multicast")
+            format!("peers cannot be discovered over {own}, which does not support multicast")
         }
         Some(own) => format!(
-            "no other node of a cluster called {cluster} answers on {own}. Are they on this network segment, and is UDP port 5353 open? Many clouds and \
-             container networks have no multicast"
+            "no other node of a cluster named {cluster} responded on {own}. Check that the nodes are on this network segment and that UDP port 5353 is open. Many cloud and container networks do not support multicast"
         ),
     };
     let elsewhere = match others {
         [] => String::new(),
         others => format!(
-            " If they are in the network of {}, set server.advertise_addr to this address.",
+            " If the other nodes are on the network of {}, set server.advertise_addr to that address.",
             list(others.iter())
         ),
     };
@@ -222,7 +224,7 @@ mod tests {
                 is_ours: true,
             };
             assert!(discovery.announced(name, node.clone()));
-            assert!(!discovery.announced(name, node), "it says the same again");
+            assert!(!discovery.announced(name, node), "a repeated announcement should not count as a change");
         }
         discovery
     }
@@ -239,7 +241,7 @@ mod tests {
         let message = &notices[0].message;
         assert!(message.contains("node8 (10.0.0.1:7001), node9 (10.0.0.2:7001)"), "{message}");
         assert!(discovery.ended("node8") && !discovery.ended("node8"));
-        // Of those that were there when everybody was asked, only this one answers.
+        // Only node1 responds to the next query.
         assert!(!discovery.forget_unheard());
         let node =
             Found { name: "node1".into(), addr: "10.0.0.0:7001".into(), cluster: Some(RandomId(7)), is_ours: true };
@@ -255,14 +257,14 @@ mod tests {
         let mut alone = discovery(&[]);
         let report = |alone: &Discovery, view: &ClusterView| alone.report(view, true).0;
         view.forming = Some(Forming { message: String::new(), awaited: Vec::new() });
-        assert_eq!(report(&alone, &view), None, "it has just begun");
-        alone.began = Instant::now().checked_sub(NOBODY_AFTER).expect("this machine runs");
-        let reason = report(&alone, &view).expect("it waits in vain");
+        assert_eq!(report(&alone, &view), None, "discovery has only just started");
+        alone.began = Instant::now().checked_sub(NOBODY_AFTER).expect("the host's uptime should exceed the delay");
+        let reason = report(&alone, &view).expect("the lack of peers should be reported");
         assert_eq!(reason.code, "NOBODY_FOUND");
-        assert!(reason.message.contains("lo (127.0.0.1), which has no multicast"), "{reason:?}");
-        assert_eq!(alone.report(&view, false).0, None, "it has met some");
+        assert!(reason.message.contains("lo (127.0.0.1), which does not support multicast"), "{reason:?}");
+        assert_eq!(alone.report(&view, false).0, None, "peers are connected");
         view.forming = None;
-        assert_eq!(report(&alone, &view), None, "a cluster needs nobody else");
+        assert_eq!(report(&alone, &view), None, "a formed cluster needs no further peers");
     }
 
     #[test]
@@ -275,11 +277,11 @@ mod tests {
         };
         let (eth0, eth1) = (interface("eth0", "10.0.0.1"), interface("eth1", "192.168.1.5"));
         let one = nobody_found("shop", Some(&eth0), &[]);
-        assert!(one.starts_with("no other node of a cluster called shop answers on eth0 (10.0.0.1)"));
+        assert!(one.starts_with("no other node of a cluster named shop responded on eth0 (10.0.0.1)"));
         assert!(!one.contains("advertise_addr"));
         let two = nobody_found("shop", Some(&eth0), &[eth1]);
-        assert!(two.contains("in the network of eth1 (192.168.1.5), set server.advertise_addr"));
-        assert!(nobody_found("shop", None, &[]).contains("no interface of this machine"));
+        assert!(two.contains("on the network of eth1 (192.168.1.5), set server.advertise_addr"));
+        assert!(nobody_found("shop", None, &[]).contains("no interface on this host"));
     }
 
     #[test]

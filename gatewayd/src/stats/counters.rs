@@ -1,4 +1,4 @@
-//! From counters that only grow to samples: what happened between two looks at them.
+//! Converts monotonic counters into samples, each of which holds the difference between two readings.
 
 use crate::daemons::Boards;
 use crate::router::Router;
@@ -7,11 +7,11 @@ use mareedb_api::{ErrorCode, v1};
 use mareedb_ipc::{BOUNDS_US, Cell, Counted, SAMPLE_BYTES_MAX};
 use prost::Message;
 
-/// Operations of the metrics that read.
+/// Operation labels that count as reads.
 const READS: [&str; 2] = ["get", "range"];
-/// Operations that write.
+/// Operation labels that count as writes.
 const WRITES: [&str; 3] = ["put", "delete", "txn"];
-/// Codes of requests that failed by the cluster's fault, in the order of `Sample.failures`.
+/// Error codes that count as server-side failures, in the order of `Sample.failures`.
 pub(crate) const FAILURES: [ErrorCode; 5] = [
     ErrorCode::NoQuorum,
     ErrorCode::NotReady,
@@ -20,12 +20,12 @@ pub(crate) const FAILURES: [ErrorCode; 5] = [
     ErrorCode::QuotaExceeded,
 ];
 
-/// What a node has counted until some moment.
+/// A snapshot of a node's counters.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Counters {
     pub(crate) reads: u64,
     pub(crate) writes: u64,
-    /// By code, in the order of [`FAILURES`].
+    /// Failed requests by error code, in the order of [`FAILURES`].
     pub(crate) failed: [u64; FAILURES.len()],
     pub(crate) write_times: Counted,
     pub(crate) read_times: Counted,
@@ -33,7 +33,7 @@ pub(crate) struct Counters {
 }
 
 impl Counters {
-    /// What this node has counted until now.
+    /// Reads this node's current counters.
     pub(crate) fn now(router: &Router, boards: &Boards) -> Counters {
         let mut counters = Counters {
             write_times: router.metrics.writes(),
@@ -46,7 +46,7 @@ impl Counters {
             if let Some(at) = FAILURES.iter().position(|one| one.as_str() == code) {
                 counters.failed[at] += count;
             } else if code == "CANCELLED" {
-                // Nobody was answered.
+                // Cancelled requests got no response and are not counted.
             } else if READS.contains(&operation) {
                 counters.reads += count;
             } else if WRITES.contains(&operation) {
@@ -56,7 +56,7 @@ impl Counters {
         counters
     }
 
-    /// What was counted since an earlier moment. A counter that is less than it was began anew: then all of it is since.
+    /// Returns the increase since `before`. A counter that has decreased was reset, so its whole value counts.
     pub(crate) fn since(&self, before: &Counters) -> Counters {
         let failed = std::array::from_fn(|at| grown(self.failed[at], before.failed[at]));
         let steps = std::array::from_fn(|at| counted_since(&self.steps[at], &before.steps[at]));
@@ -70,13 +70,13 @@ impl Counters {
         }
     }
 
-    /// What 99 % of the steps did not exceed, in microseconds; 0: there was none.
+    /// Returns the p99 latency of each write step in microseconds, or 0 for a step without measurements.
     pub(crate) fn step_us(&self) -> Vec<u64> {
         let steps = self.steps.iter();
         steps.map(|step| quantile_us(step, 990)).collect()
     }
 
-    /// These counts as a sample, which lacks what is no count.
+    /// Converts the counters to a sample, leaving its other fields at their defaults.
     pub(crate) fn sample(&self) -> v1::Sample {
         let counts = &self.write_times.buckets;
         let first = counts.iter().position(|count| *count > 0).unwrap_or(0);
@@ -96,7 +96,8 @@ impl Counters {
     }
 }
 
-/// The end of the bucket that so many of a thousand durations do not exceed, in microseconds; 0: there are none.
+/// Returns the upper bound, in microseconds, of the bucket that contains the `permille` quantile. Returns 0 for an
+/// empty histogram.
 pub(super) fn quantile_us(counted: &Counted, of_thousand: u64) -> u64 {
     let wanted = counted.count().saturating_mul(of_thousand).div_ceil(1_000);
     let mut sum = 0;
@@ -105,7 +106,7 @@ pub(super) fn quantile_us(counted: &Counted, of_thousand: u64) -> u64 {
         sum >= wanted
     });
     match reached.filter(|_| wanted > 0) {
-        // What takes longer than all bounds is told as the last one.
+        // The overflow bucket is reported as the largest bound.
         Some(at) => BOUNDS_US[at.min(BOUNDS_US.len() - 1)],
         None => 0,
     }
@@ -125,7 +126,8 @@ fn counted_since(now: &Counted, before: &Counted) -> Counted {
     Counted { buckets: buckets.map(|(now, before)| now - before).collect(), sum_us: grown(now.sum_us, before.sum_us) }
 }
 
-/// A sample as it is kept. One that is too long for its slot is told with one bucket a doubling.
+/// Encodes a sample for storage. If it is too large for its slot, its histogram is coarsened to one bucket per
+/// doubling.
 pub(crate) fn encode(mut sample: v1::Sample) -> Vec<u8> {
     if sample.encoded_len() > SAMPLE_BYTES_MAX {
         let first = usize::try_from(sample.first_bucket).unwrap_or(0);

@@ -1,10 +1,10 @@
-//! How much of what a node's busiest part can do is used.
+//! Measures a node's load as the utilisation of its busiest resource.
 
 use crate::daemons::Boards;
 use crate::router::Router;
 use mareedb_ipc::{Cell, DaemonStatus, LinkUsage, Role};
 
-/// A part that may be the busiest one. The numbers are those of `Sample.load_part`.
+/// A resource that can be the bottleneck. The discriminants are the values of `Sample.load_part`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u32)]
 pub(crate) enum Part {
@@ -16,28 +16,28 @@ pub(crate) enum Part {
     Ring = 6,
 }
 
-/// Words for the part of a sample.
+/// Returns the display text for a `Sample.load_part` value.
 pub(crate) fn part_text(part: u32, node: &str) -> String {
     match part {
         1 => format!("gatewayd on {node}"),
         2 => format!("consensusd on {node}"),
         3 => format!("storaged on {node}"),
-        4 => format!("the processors of {node}"),
-        5 => format!("places for requests on {node}"),
-        6 => format!("a ring between daemons on {node}"),
+        4 => format!("CPU on {node}"),
+        5 => format!("request slots on {node}"),
+        6 => format!("an IPC ring on {node}"),
         _ => node.to_owned(),
     }
 }
 
-/// Measures the processors of the machine between two looks.
+/// Measures the host's CPU utilisation between consecutive readings.
 #[derive(Debug, Default)]
 pub(crate) struct Processors {
-    /// Jiffies in all, and of these idle.
+    /// Total and idle jiffies at the previous reading.
     before: Option<(u64, u64)>,
 }
 
 impl Processors {
-    /// The share that was busy since the last look, in thousandths; 0 at the first one.
+    /// Returns the CPU utilisation since the previous call in thousandths, or 0 on the first call.
     fn busy(&mut self) -> u32 {
         let text = std::fs::read_to_string("/proc/stat").unwrap_or_default();
         self.busy_by(&text)
@@ -48,7 +48,7 @@ impl Processors {
         let numbers: Vec<u64> = line
             .split_whitespace()
             .skip(1)
-            // What guests use is counted in user time, too.
+            // Skip guest time, which is already included in user time.
             .take(8)
             .filter_map(|number| number.parse().ok())
             .collect();
@@ -59,13 +59,13 @@ impl Processors {
     }
 }
 
-/// A share in thousandths, at most 1,000.
+/// Returns `part / whole` in thousandths, capped at 1,000.
 fn permille(part: u64, whole: u64) -> u32 {
     let share = part.saturating_mul(1_000).checked_div(whole).unwrap_or(0);
     u32::try_from(share.min(1_000)).unwrap_or(1_000)
 }
 
-/// The busiest part of this node, in thousandths.
+/// Returns the highest utilisation on this node in thousandths, and the resource that has it.
 pub(crate) fn busiest(router: &Router, boards: &Boards, processors: &mut Processors) -> (u32, Part) {
     let daemon = |role: Role, part: Part| {
         let status: Option<DaemonStatus> = boards.supervisor.read(Cell::Daemon(role));

@@ -1,8 +1,8 @@
-//! What nodes know of themselves and tell each other, for the page of the whole cluster: samples of what each did, its daemons, its slowest
-//! requests.
+//! Collects and exchanges node statistics for the console: activity samples, daemon status and the slowest requests.
 //!
-//! A node keeps its own samples in memory that outlives gatewayd, and the last hour of all others, so that somebody can still tell what a
-//! node did before it died. Nothing here is on disk, and nothing that serves clients depends on it.
+//! A node stores its own samples in memory that outlives gatewayd. It also caches the last hour of every peer, so that
+//! a failed node's history remains available. Nothing here is stored on disk. Client requests depend only on the disk
+//! space reports, which are passed on to the router.
 
 mod poll;
 
@@ -30,30 +30,33 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::{Instant, MissedTickBehavior, interval};
 
-/// Time between two looks at the node.
+/// Interval at which this node is sampled.
 const LOOK_INTERVAL: Duration = Duration::from_secs(1);
-/// For how long after a look at the cluster the others are asked each second.
+/// How long peers are polled every second after a console request.
 const WATCHED_FOR: Duration = Duration::from_secs(5);
-/// Parts of slow requests that are kept of a node. It has 20 a minute, and tells some that are replaced later.
+/// Maximum number of slow-request parts cached per node. A node retains 20 per minute, but also reports some that it
+/// later replaces.
 const SLOW_PARTS_MAX: usize = 10_000;
-/// What is kept of all nodes.
+/// Retention period for the statistics of all nodes.
 const HOUR_MS: u64 = 3_600_000;
-/// A node's clock may be ahead of this one's by so much, as where one was set to another time zone. Samples that are later are dropped.
+/// How far a peer's clock may be ahead, for example because of a wrong time zone. Samples further in the future are
+/// dropped.
 const AHEAD_MS: u64 = 2 * HOUR_MS;
 /// Restarts are counted over this time.
 const RESTARTS_MS: u64 = 600_000;
-/// What a node does is told over so many milliseconds: a single second is mostly noise.
+/// Window over which current activity is reported. A single second would be mostly noise.
 const LATELY_MS: u64 = 5_000;
-/// Samples of a series are asked for again after the time that one stands for, and no earlier than this: later a node would look dead.
+/// Minimum lifetime of a cached series. Otherwise a series is cached for one sample interval, because older data would
+/// make a node appear down.
 const FRESH_MS_MIN: u64 = 3_000;
 
-/// What this node knows of itself and others.
+/// The statistics of this node and its peers.
 pub struct Vitals {
     router: Arc<Router>,
     boards: Arc<Boards>,
     recorder: Mutex<Recorder>,
     others: Mutex<Others>,
-    /// Who asks the others. A lock of its own, since it is held for as long as they take.
+    /// Polls the peers. It has its own lock, which is held while waiting for their responses.
     asker: tokio::sync::Mutex<Asker>,
     watched_until: Mutex<Instant>,
 }
@@ -61,31 +64,32 @@ pub struct Vitals {
 #[derive(Default)]
 struct Others {
     told: BTreeMap<String, Told>,
-    /// When each member was last seen offline, or first seen at all.
+    /// When each member was last seen offline, or was first observed.
     missed_ms: BTreeMap<String, u64>,
-    /// Samples of ten seconds by node and time: of this one, too, and of nodes that do not answer.
+    /// Ten-second samples by node and time, including those of this node and of unreachable nodes.
     hours: BTreeMap<String, BTreeMap<u64, v1::Sample>>,
-    /// Parts of slow requests by the node that told them.
+    /// Parts of slow requests, by the node that reported them.
     slow: BTreeMap<String, BTreeMap<SlowKey, v1::SlowPart>>,
-    /// Samples of other windows.
+    /// Cached samples for windows other than the last hour.
     series: BTreeMap<Series, Asked>,
 }
 
-/// Samples that others were asked for.
+/// The cached result of fetching a series from all nodes.
 struct Asked {
     at_ms: u64,
     window_ms: u64,
     samples: SamplesByNode,
 }
 
-/// When a part of a slow request ended, how long it took, and the number of its write: a node whose clock was set back tells some again.
+/// The end time, duration and write number of a slow-request part. The key deduplicates parts that a node resends after
+/// its clock was set back.
 type SlowKey = (u64, u64, u64);
 
-/// Samples by the name of their node.
+/// Samples keyed by node name.
 pub(crate) type SamplesByNode = BTreeMap<String, Vec<v1::Sample>>;
 
 impl Vitals {
-    /// Goes on with what the last run of gatewayd has left.
+    /// Creates the statistics, resuming from the samples that the previous gatewayd process left in `store`.
     pub fn new(router: Arc<Router>, boards: Arc<Boards>, store: SampleStore) -> Arc<Vitals> {
         router.disk_space.attach(boards.clone());
         let recorder = Recorder::new(store, &router, &boards, wall_ms());
@@ -99,7 +103,7 @@ impl Vitals {
         })
     }
 
-    /// Looks at this node and asks the others, until the node stops.
+    /// Samples this node and polls its peers until the node stops.
     pub async fn run(self: Arc<Vitals>, mut stopping: watch::Receiver<bool>) {
         let mut ticks = interval(LOOK_INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
@@ -117,7 +121,7 @@ impl Vitals {
         }
     }
 
-    /// Takes the samples that are due, and keeps them beside those of the others.
+    /// Records the local samples that are due and caches them alongside those of the peers.
     fn look(&self, now_ms: u64) {
         self.router.metrics.partition_writes.turn(now_ms);
         if let Some(view) = self.router.view() {
@@ -141,12 +145,12 @@ impl Vitals {
         }
     }
 
-    /// When each member was last seen offline, or first seen at all.
+    /// Returns when each member was last seen offline, or was first observed.
     pub(crate) fn missed_ms(&self) -> BTreeMap<String, u64> {
         self.others.lock().missed_ms.clone()
     }
 
-    /// How often the daemons of each node were started again in the last ten minutes.
+    /// Returns each node's daemon restart counts over the last ten minutes.
     pub(crate) fn restarts(&self, now_ms: u64) -> BTreeMap<String, [u32; 3]> {
         let since = now_ms.saturating_sub(RESTARTS_MS);
         let others = self.others.lock();
@@ -155,7 +159,7 @@ impl Vitals {
             let count = |daemon: usize| {
                 let counts = hour.range(since..).filter_map(|(_, sample)| sample.restarts.get(daemon));
                 counts.copied().fold((0, None), |(sum, before), now| {
-                    // A count that is less began anew with the node.
+                    // A count that has decreased was reset by a node restart.
                     let grown = before.map_or(0, |before| now.checked_sub(before).unwrap_or(now));
                     (sum + grown, Some(now))
                 })
@@ -165,12 +169,12 @@ impl Vitals {
         restarts.collect()
     }
 
-    /// Somebody looks at the cluster: for some seconds the others are asked each second.
+    /// Notes that the console is in use, so that peers are polled every second for the next `WATCHED_FOR`.
     pub(crate) fn watch(&self) {
         *self.watched_until.lock() = Instant::now() + WATCHED_FOR;
     }
 
-    /// The answer to another node.
+    /// Builds the response to a peer's statistics request.
     pub(crate) fn tell(&self, request: &v1::VitalsRequest) -> v1::VitalsResponse {
         let now_ms = wall_ms();
         let mut told = self.own(now_ms);
@@ -181,7 +185,7 @@ impl Vitals {
         }
         let hour_ago = now_ms.saturating_sub(HOUR_MS);
         told.slow = self.router.metrics.slow.parts(request.slow_since_unix_ms.max(hour_ago));
-        // What is later is from before the clock was set back, and was told then.
+        // Parts dated in the future were recorded, and reported, before the clock was set back.
         told.slow.retain(|part| part.at_unix_ms <= now_ms);
         if request.anonymous {
             told.anonymous = self.router.access.anonymous.lately(&told.node);
@@ -196,7 +200,7 @@ impl Vitals {
         told
     }
 
-    /// This node's vitals without samples.
+    /// Returns this node's statistics without the sample history.
     fn own(&self, now_ms: u64) -> v1::VitalsResponse {
         let (minute, usual_us, full_in_s, lately) = {
             let recorder = self.recorder.lock();
@@ -219,7 +223,7 @@ impl Vitals {
         v1::VitalsResponse {
             at_unix_ms: now_ms,
             node: view.as_ref().map_or_else(String::new, |view| view.me.name.clone()),
-            // The supervisor's board is filled before gatewayd starts.
+            // The supervisor fills its status page before it starts gatewayd.
             status: status::node(&self.router, &self.boards).ok(),
             step_us: minute.step_us(),
             disk_writes: minute.steps[DISK].count(),
@@ -236,7 +240,7 @@ impl Vitals {
         }
     }
 
-    /// Keeps what another node told.
+    /// Stores a peer's report.
     fn hear(&self, node: &str, mut told: Told) {
         let samples = std::mem::take(&mut told.vitals.samples);
         let memories = std::mem::take(&mut told.vitals.others);
@@ -260,10 +264,12 @@ impl Vitals {
         others.told.insert(node.to_owned(), told);
     }
 
-    /// Since when another node is asked for samples, and for slow requests: since the newest ones, and for an hour at most.
+    /// Returns the times from which to request a peer's samples and slow requests: those of the newest cached entries.
+    /// Samples go back at most an hour.
     fn newest_of(&self, node: &str) -> (u64, u64) {
         let others = self.others.lock();
-        // By its own clock. What is later than that is from before the clock was set back, and says nothing of what came since.
+        // Use the peer's own clock. Later entries were recorded before that clock was set back, and would hide newer
+        // data.
         let told = others.told.get(node);
         let now_ms = told.map_or(u64::MAX, |told| told.vitals.at_unix_ms);
         let slow = others.slow.get(node);
@@ -273,7 +279,7 @@ impl Vitals {
         (others.newest_sample(node, now_ms).max(hour_ago), slow)
     }
 
-    /// Parts of the slow requests of the last hour, by the node that knows them.
+    /// Returns the last hour's slow-request parts, by the node that recorded them.
     pub(crate) fn slow(&self, now_ms: u64) -> BTreeMap<String, Vec<v1::SlowPart>> {
         let others = self.others.lock();
         let nodes = others.slow.iter();
@@ -285,7 +291,7 @@ impl Vitals {
         parts
     }
 
-    /// What all nodes told last, this one included.
+    /// Returns the latest report of every node, including this one.
     pub(crate) fn told(&self) -> BTreeMap<String, Told> {
         let now_ms = wall_ms();
         let own = self.own(now_ms);
@@ -295,14 +301,14 @@ impl Vitals {
         told
     }
 
-    /// The last samples of ten seconds of all nodes, as far as this one knows them.
+    /// Returns the cached ten-second samples of all nodes for the last hour.
     pub(crate) fn hour(&self) -> SamplesByNode {
         let others = self.others.lock();
         let hours = others.hours.iter();
         hours.map(|(node, hour)| (node.clone(), hour.values().cloned().collect())).collect()
     }
 
-    /// The samples of all nodes that answer, from a window of `window_ms`.
+    /// Returns the last `window_ms` of a series from all nodes that respond.
     pub(crate) async fn series(&self, series: Series, now_ms: u64, window_ms: u64) -> SamplesByNode {
         let fresh_ms = series.step_ms().max(FRESH_MS_MIN);
         let known = |others: &Others| {
@@ -314,11 +320,11 @@ impl Vitals {
         let mut samples = known(&self.others.lock());
         if samples.is_none() {
             let asker = self.asker.lock().await;
-            // Somebody else may have asked meanwhile.
+            // Another task may have filled the cache in the meantime.
             samples = known(&self.others.lock());
             if samples.is_none() {
                 let mut told = asker.series(series, now_ms.saturating_sub(window_ms)).await;
-                // Its own, too: to read thousands takes some milliseconds, and clients wait meanwhile.
+                // Cache the local samples too. Reading thousands of them takes milliseconds and delays clients.
                 told.insert(self.name(), self.own_series(series, now_ms, window_ms));
                 let asked = Asked { at_ms: now_ms, window_ms, samples: told.clone() };
                 self.others.lock().series.insert(series, asked);
@@ -333,14 +339,14 @@ impl Vitals {
         recorder.samples(series, now_ms.saturating_sub(window_ms), now_ms)
     }
 
-    /// The name of this node.
+    /// Returns the name of this node.
     pub(crate) fn name(&self) -> String {
         let view = self.router.view();
         view.map_or_else(String::new, |view| view.me.name.clone())
     }
 }
 
-/// What several samples tell together, in one.
+/// Merges several samples into one.
 fn sum(samples: &[v1::Sample]) -> v1::Sample {
     let mut sum = samples.last().cloned().unwrap_or_default();
     let add = |of: fn(&v1::Sample) -> u64| samples.iter().map(of).sum();
@@ -351,24 +357,24 @@ fn sum(samples: &[v1::Sample]) -> v1::Sample {
     sum.span_ms = samples.iter().map(|sample| sample.span_ms).sum();
     let busiest = samples.iter().max_by_key(|sample| sample.load);
     (sum.load, sum.load_part) = busiest.map_or((0, 0), |sample| (sample.load, sample.load_part));
-    // Buckets of several samples are added elsewhere.
+    // Histograms are merged elsewhere.
     sum.write_counts.clear();
     sum
 }
 
 impl Others {
-    /// When the newest sample of a node ended that is no later than `now_ms`; 0: there is none.
+    /// Returns the end time of a node's newest sample at or before `now_ms`, or 0 if there is none.
     fn newest_sample(&self, node: &str, now_ms: u64) -> u64 {
         let hour = self.hours.get(node);
         let newest = hour.and_then(|hour| hour.range(..=now_ms).next_back());
         newest.map_or(0, |(at, _)| *at)
     }
 
-    /// Adds samples of a node, and forgets those that are older than an hour.
+    /// Adds a node's samples and evicts data older than an hour.
     fn keep(&mut self, node: &str, samples: Vec<v1::Sample>) {
         let now_ms = wall_ms();
         let oldest = now_ms.saturating_sub(HOUR_MS);
-        // One for each span of ten seconds: no node has more.
+        // Accept one sample per ten-second span, which is all that a correct node produces.
         let is_span = |at: u64| at.is_multiple_of(Series::TenSeconds.step_ms());
         let samples = samples.into_iter().filter(|sample| {
             let at = sample.at_unix_ms;
@@ -379,7 +385,7 @@ impl Others {
         self.forget(oldest);
     }
 
-    /// Forgets what is older, also of nodes that tell nothing any more.
+    /// Evicts data from before `oldest`, including that of nodes that no longer report.
     fn forget(&mut self, oldest: u64) {
         self.hours.retain(|_, hour| {
             while let Some(first) = hour.first_entry().filter(|first| *first.key() < oldest) {
@@ -396,7 +402,7 @@ impl Others {
         self.told.retain(|_, told| told.at_ms >= oldest);
     }
 
-    /// Adds parts of slow requests, likewise.
+    /// Adds a node's slow-request parts and evicts data older than an hour.
     fn keep_slow(&mut self, node: &str, parts: Vec<v1::SlowPart>) {
         let key = |part: &v1::SlowPart| (part.at_unix_ms, part.took_us, part.number);
         let kept = self.slow.entry(node.to_owned()).or_default();

@@ -1,4 +1,4 @@
-//! Asks the other members for their vitals, over gRPC on the port that peers reach anyway.
+//! Polls the other members for their statistics, using gRPC on the existing peer port.
 
 use super::Vitals;
 use crate::router::Router;
@@ -9,12 +9,12 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// How often each member is asked while nobody looks at the cluster.
+/// Polling interval while the console is not in use.
 const INTERVAL: Duration = Duration::from_secs(10);
-/// How often a member is asked that does not know the question, since it runs an older release.
+/// Polling interval for a member whose older release does not implement the RPC.
 const INTERVAL_UNKNOWN: Duration = Duration::from_secs(60);
 
-/// Connections to the other members, and when each is asked next.
+/// The connections to the other members and their polling schedule.
 #[derive(Default)]
 pub(super) struct Asker {
     members: BTreeMap<String, Asked>,
@@ -25,18 +25,18 @@ struct Asked {
     client: Client,
     is_plain: bool,
     next: Instant,
-    /// Whether it has told what it remembers of others.
+    /// Whether the member has sent its cached samples of other nodes.
     has_told_others: bool,
 }
 
 impl Asker {
-    /// Asks whom it is time to ask: all of them when somebody `is_watching`.
+    /// Polls the members that are due. With `is_watching`, members are polled without waiting for `INTERVAL`.
     pub(super) async fn turn(&mut self, router: &Router, vitals: &Vitals, is_watching: bool) {
         self.follow(router);
         let me = router.view().map(|view| view.me.name.clone());
         let now = Instant::now();
         let due = self.members.iter_mut().filter(|(_, asked)| {
-            // Slightly early, since turns do not come to the millisecond.
+            // Poll early while the console is in use, unless the member is backed off beyond the normal interval.
             is_watching && asked.next <= now + INTERVAL || asked.next <= now
         });
         let questions = due.map(|(name, asked)| {
@@ -67,7 +67,7 @@ impl Asker {
         }
     }
 
-    /// Asks all members for a series, for windows that this node does not keep of others.
+    /// Fetches a series from all members, for windows that this node does not retain for its peers.
     pub(super) async fn series(&self, series: Series, since_unix_ms: u64) -> BTreeMap<String, Vec<v1::Sample>> {
         let step_s = u32::try_from(series.step_ms() / 1_000).unwrap_or(0);
         let questions = self.members.iter().map(|(name, asked)| {
@@ -75,7 +75,7 @@ impl Asker {
             let request = v1::VitalsRequest {
                 since_unix_ms,
                 step_s,
-                // None.
+                // Request no slow-request parts.
                 slow_since_unix_ms: u64::MAX,
                 ..v1::VitalsRequest::default()
             };
@@ -89,7 +89,7 @@ impl Asker {
         answers.into_iter().flatten().collect()
     }
 
-    /// Keeps a connection to each other member, and to no one else.
+    /// Updates the connections so that there is exactly one for each other member.
     fn follow(&mut self, router: &Router) {
         let Some(view) = router.view() else { return };
         let others = || {

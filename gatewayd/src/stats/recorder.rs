@@ -1,4 +1,4 @@
-//! What this node did: a sample each second, each ten seconds and each five minutes, in memory that outlives gatewayd.
+//! Records this node's activity at one-second, ten-second and five-minute resolution, in memory that outlives gatewayd.
 
 use super::counters::{Counters, encode};
 use super::load::{Processors, busiest};
@@ -13,23 +13,23 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 const HOUR_MS: u64 = 3_600_000;
-/// Looks that make up the last minute, ten seconds apart.
+/// Number of counter snapshots, ten seconds apart, that span one minute.
 const MINUTE_LOOKS: usize = 7;
 
 /// Writes the samples of this node.
 pub(crate) struct Recorder {
     store: SampleStore,
-    /// The counters at the beginning of the span that goes on, by series.
+    /// The current span of each series, with the counters at its start.
     spans: [Span; Series::ALL.len()],
-    /// The counters every ten seconds, newest last.
+    /// Counter snapshots taken every ten seconds, newest last.
     minute: VecDeque<Counters>,
     processors: Processors,
-    /// What was free on the disk at the end of each five minutes, for a week: the time and the bytes. To read it anew takes some 10 ms, for
-    /// which clients would wait.
+    /// One week of free disk space as (time, bytes), at five-minute intervals. It is cached because reading it from the
+    /// store would delay clients by about 10 ms.
     free: Vec<(u64, u64)>,
-    /// What the steps of writes take usually; 0: not known.
+    /// The baseline latency of each write step, or 0 if it is unknown.
     usual_us: Vec<u64>,
-    /// Seconds until the disk is full, at the growth of the last days; `None`: it does not fill.
+    /// Seconds until the disk is full at the recent growth rate, or `None` if it is not filling up.
     full_in_s: Option<u64>,
 }
 
@@ -37,7 +37,7 @@ pub(crate) struct Recorder {
 struct Span {
     number: u64,
     counters: Counters,
-    /// The highest load in it, and its part.
+    /// The peak load in this span and the resource that had it.
     load: (u32, u32),
 }
 
@@ -63,7 +63,7 @@ impl Recorder {
         recorder
     }
 
-    /// Looks at all counters, once a second. Ends the spans that are over.
+    /// Measures the load and stores a sample for each span that has ended. Called once per second.
     pub(crate) fn look(&mut self, router: &Router, boards: &Boards, now_ms: u64) {
         let (load, part) = busiest(router, boards, &mut self.processors);
         let load = (load, part as u32);
@@ -77,7 +77,7 @@ impl Recorder {
             }
             let counters = counters.get_or_insert_with(|| Counters::now(router, boards));
             let mut sample = counters.since(&span.counters).sample();
-            // After a pause, or when the clock was set, a span is longer or shorter than its series says.
+            // After a pause or a clock change, a span may be longer or shorter than the step of its series.
             let spans = number.checked_sub(span.number).unwrap_or(1);
             let span_ms = spans.saturating_mul(series.step_ms());
             sample.span_ms = u32::try_from(span_ms).unwrap_or(u32::MAX);
@@ -91,7 +91,7 @@ impl Recorder {
                 self.free.push(free(&sample));
             }
             if let Err(error) = self.store.put(series, number - 1, &encode(sample)) {
-                tracing::debug!(%error, "a sample of this node's history is lost");
+                tracing::debug!(%error, "failed to store a statistics sample");
             }
             *span = Span { number, counters: counters.clone(), load };
             if series == Series::TenSeconds {
@@ -106,14 +106,14 @@ impl Recorder {
         }
     }
 
-    /// Reads what takes long to read, once a minute.
+    /// Recomputes the latency baselines and the disk projection. This is expensive, so it runs once per minute.
     fn summarize(&mut self, now_ms: u64) {
         let hour = self.samples(Series::TenSeconds, now_ms.saturating_sub(HOUR_MS), now_ms);
         self.usual_us = (0..STEPS).map(|step| usual(&hour, step)).collect();
         self.full_in_s = full_in_s(&self.free);
     }
 
-    /// What was counted in the last minute.
+    /// Returns the increase of the counters over the last minute.
     pub(crate) fn last_minute(&self, router: &Router, boards: &Boards) -> Counters {
         let now = Counters::now(router, boards);
         match self.minute.front() {
@@ -122,17 +122,17 @@ impl Recorder {
         }
     }
 
-    /// What the steps of writes take usually; 0: not known.
+    /// Returns the baseline latency of each write step, or 0 where it is unknown.
     pub(crate) fn usual_us(&self) -> &[u64] {
         &self.usual_us
     }
 
-    /// Seconds until the disk is full; `None`: it does not fill.
+    /// Returns the projected seconds until the disk is full, or `None` if it is not filling up.
     pub(crate) fn full_in_s(&self) -> Option<u64> {
         self.full_in_s
     }
 
-    /// The samples that ended after one moment and until another, in order.
+    /// Returns the samples that ended after `after_ms` and no later than `until_ms`, oldest first.
     pub(crate) fn samples(&self, series: Series, after_ms: u64, until_ms: u64) -> Vec<v1::Sample> {
         let step_ms = series.step_ms();
         let spans = after_ms / step_ms..until_ms / step_ms;
@@ -143,20 +143,20 @@ impl Recorder {
             .collect()
     }
 
-    /// Keeps samples that others remember of this node, which has lost them with its memory.
+    /// Restores this node's samples from a peer's cache, after the node has lost its shared memory.
     pub(crate) fn remember(&self, samples: &[v1::Sample]) {
         let series = Series::TenSeconds;
         for sample in samples {
             let span = (sample.at_unix_ms / series.step_ms()).saturating_sub(1);
             if self.store.read(series, span..span + 1).is_empty() {
-                // What is lost again is asked for again after the next start.
+                // A sample that cannot be stored is fetched again after the next restart.
                 let _ = self.store.put(series, span, &encode(sample.clone()));
             }
         }
     }
 }
 
-/// What a step takes usually: the middle of the last hour. Of less than a minute nothing is usual yet.
+/// Returns a step's baseline latency: the median over the last hour, or 0 with less than a minute of data.
 fn usual(hour: &[v1::Sample], step: usize) -> u64 {
     let times = hour.iter().filter_map(|sample| sample.step_us.get(step));
     let mut times: Vec<u64> = times.copied().filter(|us| *us > 0).collect();
@@ -167,12 +167,13 @@ fn usual(hour: &[v1::Sample], step: usize) -> u64 {
     *times.select_nth_unstable(middle).1
 }
 
-/// What was free on the disk, and when.
+/// Returns a sample's time and free disk space.
 fn free(sample: &v1::Sample) -> (u64, u64) {
     (sample.at_unix_ms, sample.free_bytes)
 }
 
-/// Seconds until the disk is full: a straight line through what was free. An hour of samples is the least that shows a growth.
+/// Projects the seconds until the disk is full by linear regression over the free space. Requires at least an hour of
+/// samples.
 fn full_in_s(free: &[(u64, u64)]) -> Option<u64> {
     let ((first_ms, _), (last_ms, last_bytes)) = (*free.first()?, *free.last()?);
     if last_ms.saturating_sub(first_ms) < HOUR_MS {
@@ -195,16 +196,16 @@ fn full_in_s(free: &[(u64, u64)]) -> Option<u64> {
         run += (seconds - time) * (seconds - time);
     }
     let growth = -rise / run;
-    // Less than a kilobyte a second fills no disk in years, and is mostly noise.
+    // Growth below one kilobyte per second is mostly noise and would take years to fill a disk.
     let full_in = Duration::try_from_secs_f64(last_bytes as f64 / growth.max(1_000.0)).ok()?;
     (growth > 1_000.0).then_some(full_in.as_secs())
 }
 
-/// Adds what is no count.
+/// Fills in the sample's leader, restart counts and disk state.
 fn describe(sample: &mut v1::Sample, router: &Router, boards: &Boards) {
     let gauge = |gauge| boards.storage.get(gauge);
     let view = router.view();
-    // With rows each partition has a leader of its own, and the meta group's counts.
+    // Once partitions have metadata records, each has its own leader, so report the meta group's leader.
     let data = view.as_ref().and_then(|view| {
         view.groups
             .iter()
@@ -239,7 +240,7 @@ mod tests {
         let day: Vec<_> = (0..289).map(|at| disk(at * 5, 100 * gigabyte - at * gigabyte / 28)).collect();
         let hours = full_in_s(&day).unwrap() / 3_600;
         assert!((208..212).contains(&hours), "{hours}");
-        assert_eq!(full_in_s(&day[..12]), None, "an hour is too short");
+        assert_eq!(full_in_s(&day[..12]), None, "less than an hour of samples is not enough");
         let steady: Vec<_> = (0..289).map(|at| disk(at * 5, gigabyte + at % 2)).collect();
         assert_eq!(full_in_s(&steady), None);
     }
@@ -253,7 +254,7 @@ mod tests {
         assert_eq!(usual(&hour, 1), 0);
     }
 
-    /// Clients wait for whoever reads a week of samples.
+    /// Reading a week of samples delays clients.
     #[tokio::test]
     async fn a_week_of_samples_is_read_once() {
         let node = TestNode::new(Config::default());

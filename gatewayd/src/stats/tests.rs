@@ -1,4 +1,4 @@
-//! What a node keeps of itself and of others, with other nodes that the test plays.
+//! Tests the collection and retention of statistics, using mock peers.
 
 use super::*;
 use crate::router::tests::{TestNode, view};
@@ -13,7 +13,7 @@ use tonic::{Request, Response, Status};
 
 const STEP_MS: u64 = 10_000;
 
-/// Node 1 of three, and what it knows.
+/// Returns node 1 of a three-node cluster and its statistics.
 fn node() -> (TestNode, Arc<Vitals>) {
     let mut node = TestNode::new(Config::default());
     let vitals = node.vitals();
@@ -21,7 +21,7 @@ fn node() -> (TestNode, Arc<Vitals>) {
     (node, vitals)
 }
 
-/// A sample of ten seconds that ended so long ago.
+/// Returns a ten-second sample that ended `ago_ms` before `now_ms`.
 fn sample(now_ms: u64, ago_ms: u64) -> v1::Sample {
     v1::Sample {
         at_unix_ms: (now_ms - ago_ms) / STEP_MS * STEP_MS,
@@ -31,7 +31,7 @@ fn sample(now_ms: u64, ago_ms: u64) -> v1::Sample {
     }
 }
 
-/// What a node tells.
+/// Returns a node report with the given samples.
 fn told(now_ms: u64, samples: Vec<v1::Sample>) -> Told {
     Told {
         vitals: v1::VitalsResponse { at_unix_ms: now_ms, samples, ..v1::VitalsResponse::default() },
@@ -40,7 +40,7 @@ fn told(now_ms: u64, samples: Vec<v1::Sample>) -> Told {
     }
 }
 
-/// Another node, with what it answers.
+/// A mock peer that responds by calling a closure.
 struct Other<A>(A);
 
 #[tonic::async_trait]
@@ -53,7 +53,7 @@ where
     }
 }
 
-/// [`node`] and node 2, which was asked once.
+/// Returns [`node`] with a mock node 2 that has been polled once.
 async fn beside(
     answer: impl Fn(&v1::VitalsRequest) -> v1::VitalsResponse + Send + Sync + 'static,
 ) -> (TestNode, Arc<Vitals>, JoinSet<std::io::Result<()>>) {
@@ -105,7 +105,7 @@ async fn samples_of_others_are_not_so_old_that_they_look_dead() {
     let (_node, vitals, _serving) = beside(answer).await;
     let now_ms = wall_ms();
     asked.store(0, Ordering::Relaxed);
-    // A node without samples for three steps was down. And clocks may be set back.
+    // The cache must expire within three steps, after which a node would appear down, and when the clock is set back.
     for at_ms in [now_ms, now_ms + 1_000, now_ms + 2 * STEP_MS, now_ms - HOUR_MS] {
         vitals.series(Series::TenSeconds, at_ms, 6 * HOUR_MS).await;
     }
@@ -142,13 +142,13 @@ async fn a_clock_that_is_set_back_ends_no_history() {
     vitals.look(now_ms + STEP_MS);
     let hour = &vitals.hour()["node1"];
     let lately = hour.iter().find(|sample| sample.at_unix_ms <= now_ms + STEP_MS);
-    assert!(lately.is_some(), "its own: {hour:?}");
-    // Another node tells that it is an hour earlier than it was: it is asked for what it did since then.
+    assert!(lately.is_some(), "no local sample after the clock change: {hour:?}");
+    // A peer's clock is set back, so polling must resume from the earlier time.
     vitals.hear("node2", told(now_ms, vec![sample(now_ms, 0)]));
     let earlier = now_ms - HOUR_MS / 2;
     vitals.hear("node2", told(earlier, Vec::new()));
     assert!(vitals.newest_of("node2").0 <= earlier);
-    // What it tells again is known.
+    // Parts that the peer resends are deduplicated.
     let part = v1::SlowPart { at_unix_ms: now_ms, took_us: 7, ..v1::SlowPart::default() };
     for _ in 0..2 {
         let mut again = told(earlier, Vec::new());

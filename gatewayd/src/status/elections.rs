@@ -1,4 +1,4 @@
-//! The answer to `GET /v1/cluster/elections`, from what this node's replicas remember.
+//! Builds the response to `GET /v1/cluster/elections` from this node's replicas.
 
 use crate::router::Router;
 use mareedb_api::{ApiError, v1};
@@ -9,21 +9,21 @@ use mareedb_ipc::wire::view::ClusterView;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// Most elections in an answer.
+/// Maximum number of elections in a response.
 const ITEMS_MAX: usize = 1_000;
-/// Time limit of a reader, whatever time the request has.
+/// Time limit for the reads, even if the request's deadline is later.
 const READ_LIMIT: Duration = Duration::from_secs(2);
 
-/// The last elections of all groups as this node knows them, newest first.
+/// Returns the recent elections of all groups known to this node, newest first.
 ///
 /// # Errors
-/// `NOT_READY`: the cluster is forming, or the node's replicas are starting.
+/// Returns `NOT_READY` if the cluster is forming or the node's replicas are starting.
 pub async fn elections(router: &Router, deadline: Instant) -> Result<v1::ElectionsResponse, ApiError> {
     let deadline = deadline.min(Instant::now() + READ_LIMIT);
     let view = router.view().filter(|view| !view.groups.is_empty());
     let view = view.ok_or_else(|| router.not_ready())?;
     let mut items = Vec::new();
-    // In BFT mode there are none.
+    // BFT mode has no elections.
     for group in view.groups.iter().filter(|group| !router.is_bft() && group.is_here()) {
         let answer = router.read_local(group.id, Query::Elections, deadline).await?;
         items.extend(answer.elections.into_iter().map(|(at, election)| v1::Election {
@@ -39,7 +39,7 @@ pub async fn elections(router: &Router, deadline: Instant) -> Result<v1::Electio
     Ok(v1::ElectionsResponse { items })
 }
 
-/// What stands for the name of a node that was removed.
+/// Returns the placeholder for the name of a removed node.
 pub(crate) fn removed_node(id: u64) -> String {
     format!("a removed node (id {id})")
 }
@@ -54,10 +54,10 @@ fn node_name(view: &ClusterView, node: NodeId) -> String {
 fn reason(view: &ClusterView, election: &Election) -> String {
     match election.cause {
         Cause::NoLeader => "no leader was known".into(),
-        // No other node led in between: its own leadership had lapsed.
-        Cause::Silence(node) if node == election.node => "its leadership had lapsed".into(),
-        Cause::Silence(node) => format!("nothing was heard of {}", node_name(view, node)),
+        // The node's own leadership expired, and no other node was leader in between.
+        Cause::Silence(node) if node == election.node => "its leadership had expired".into(),
+        Cause::Silence(node) => format!("{} stopped responding", node_name(view, node)),
         Cause::Refused(node) => format!("{} refused connections", node_name(view, node)),
-        Cause::HandOver(node) => format!("{} handed over", node_name(view, node)),
+        Cause::HandOver(node) => format!("{} transferred leadership", node_name(view, node)),
     }
 }

@@ -1,4 +1,4 @@
-//! The status documents: the cluster by the view, the node by the status boards.
+//! Builds the cluster status from the cluster view, and the node status from the shared-memory status pages.
 
 pub mod elections;
 
@@ -14,7 +14,7 @@ use mareedb_ipc::wire::{META_GROUP, NodeId};
 use mareedb_ipc::world::wall_ms;
 use mareedb_ipc::{Cell, DaemonState as State, DaemonStatus, Gauge, GroupDigest, LinkUsage, NodeStatus, Role};
 
-/// The answer to `GET /v1/cluster` before consensusd has reported anything.
+/// Builds the response to `GET /v1/cluster` before consensusd has reported a view.
 pub(crate) fn before_view(router: &Router) -> v1::ClusterStatusResponse {
     let why = router.not_ready().message;
     let starting = finding("CONSENSUS_STARTING", &why).level(level::BAD).says("This node is starting", sentence(&why));
@@ -27,12 +27,12 @@ pub(crate) fn before_view(router: &Router) -> v1::ClusterStatusResponse {
     }
 }
 
-/// The answer to `GET /v1/cluster`.
+/// Builds the response to `GET /v1/cluster`.
 pub(crate) fn cluster(view: &ClusterView, judgement: Judgement, chains: &[v1::Chain]) -> v1::ClusterStatusResponse {
     let meta = view.group(META_GROUP);
     let leader = meta.and_then(|meta| meta.leader);
     let online = view.members.iter().filter(|member| member.online).count();
-    // A first copy of the data takes its time, and nobody relies on it.
+    // Exclude joining members from the lag: the initial sync takes time, and nothing depends on them yet.
     let joined = view.members.iter().filter(|member| !member.joining);
     let count = |n: usize| u32::try_from(n).unwrap_or(u32::MAX);
     v1::ClusterStatusResponse {
@@ -108,15 +108,15 @@ fn group_status(view: &ClusterView, group: &GroupView) -> v1::Group {
     }
 }
 
-/// The answer to `GET /v1/node`.
+/// Builds the response to `GET /v1/node`.
 ///
 /// # Errors
-/// NOT_READY: the supervisor's board is still empty.
+/// Returns `NOT_READY` if the supervisor's status page is still empty.
 pub fn node(router: &Router, boards: &Boards) -> Result<v1::NodeStatusResponse, ApiError> {
     let node: NodeStatus = boards
         .supervisor
         .read(Cell::Node)
-        .ok_or_else(|| ApiError::new(ErrorCode::NotReady, "the supervisor's board shows nothing yet"))?;
+        .ok_or_else(|| ApiError::new(ErrorCode::NotReady, "the supervisor has not reported the node's status yet; retry shortly"))?;
     let now_ms = wall_ms();
     let view = router.view();
     let view = view.as_deref();
@@ -180,7 +180,7 @@ fn node_state(view: Option<&ClusterView>, daemons: &[DaemonStatus]) -> NodeState
     }
 }
 
-/// The node's replicas. The applied index is storaged's, to which the digest belongs.
+/// Returns the status of the local replicas. The applied index comes from storaged, so that it matches the digest.
 fn replicas(view: &ClusterView, boards: &Boards) -> Vec<v1::LocalReplica> {
     let digests: Vec<GroupDigest> = boards.storage.read(Cell::Digests).unwrap_or_default();
     let replica = |group: &GroupView| {

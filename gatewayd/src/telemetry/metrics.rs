@@ -1,4 +1,4 @@
-//! Counters and histograms of what this gateway serves.
+//! Counters and latency histograms for the requests that this gateway serves.
 
 use super::partition_writes::PartitionWrites;
 use super::slow_log::SlowLog;
@@ -9,32 +9,32 @@ use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-/// Steps of a write with a histogram of their own: admit, forward, order, disk, apply.
+/// Number of write steps that have a histogram: admit, forward, order, disk and apply.
 pub(crate) const STEPS: usize = 5;
-/// Index of the disk among them.
+/// Index of the disk step among the write steps.
 pub(crate) const DISK: usize = 3;
 
-/// A part of a request's path, whose duration has a histogram of its own.
+/// A stage of request processing that has its own latency histogram.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Hop {
     /// A proposal to consensusd, until its command is applied.
     Propose,
-    /// A command or a read that another node carries out.
+    /// A command or read that is executed by another node.
     Forward,
-    /// A read index from consensusd.
+    /// A read index request to consensusd.
     ReadIndex,
-    /// A read by a reader of storaged.
+    /// A read on one of storaged's reader threads.
     Read,
-    /// A write on its way through this gateway, until it is sent to consensusd or to the leader's node.
+    /// A write's time in this gateway, until it is sent to consensusd or forwarded to the leader.
     Admit,
-    /// A write in this node's consensusd, until it is on its way to the disks.
+    /// A write's time in the local consensusd, until it is dispatched to the disks.
     Order,
-    /// The same write, until enough nodes have it on their disks.
+    /// The time from dispatching a write until it is durable on a quorum.
     Quorum,
-    /// The same write, until it is applied.
+    /// The time from committing a write until it is applied.
     Apply,
 }
-/// The value of the label `hop` for each.
+/// The `hop` label value of each hop.
 const HOPS: [(Hop, &str); 8] = [
     (Hop::Propose, "propose"),
     (Hop::Forward, "forward"),
@@ -47,7 +47,7 @@ const HOPS: [(Hop, &str); 8] = [
 ];
 
 impl Hop {
-    /// Its value of the label `hop`.
+    /// Returns the value of the `hop` label.
     pub fn label(self) -> &'static str {
         HOPS[self as usize].1
     }
@@ -70,31 +70,32 @@ const READS: [&str; 2] = ["get", "range"];
 /// Number of requests by operation and code.
 type RequestCounts = BTreeMap<(&'static str, &'static str), u64>;
 
-/// Counters and histograms, from the start of this process on.
+/// Counters and histograms accumulated since this process started.
 #[derive(Default)]
 pub struct Metrics {
     requests: Mutex<RequestCounts>,
     durations: Mutex<BTreeMap<&'static str, Histogram>>,
     hops: [Histogram; HOPS.len()],
-    /// The part of [`Hop::Forward`] that is writes.
+    /// The subset of [`Hop::Forward`] that covers writes.
     forwarded_writes: Histogram,
     /// The slowest requests.
     pub slow: SlowLog,
-    /// Clients' writes, once the keys are split.
+    /// Client writes per partition, counted once the key space has been split.
     pub partition_writes: PartitionWrites,
 }
 
 impl Metrics {
-    /// Counts a request that has ended with this code.
+    /// Records a completed request with its result code and latency.
     pub fn count_request(&self, operation: &'static str, code: &'static str, took: Duration) {
         *self.requests.lock().entry((operation, code)).or_default() += 1;
         let mut durations = self.durations.lock();
         durations.entry(operation).or_default().record(took);
     }
 
-    /// Awaits an answer, and counts its request with the error's `code`, or as CANCELLED if this is dropped before.
+    /// Awaits `response` and records the request as OK, under the error's `code`, or as CANCELLED if the future is
+    /// dropped first.
     ///
-    /// No `async fn`: that would hold the memory of `answer` twice, which takes some kilobytes.
+    /// This is not an `async fn`, which would store the `response` future twice at a cost of several kilobytes.
     pub fn measure<T, E>(
         &self,
         operation: &'static str,
@@ -104,7 +105,7 @@ impl Metrics {
         let count = CountOnDrop {
             metrics: self,
             operation,
-            // The client has gone.
+            // This code remains if the client disconnects.
             code: "CANCELLED",
             began: Instant::now(),
         };
@@ -119,21 +120,23 @@ impl Metrics {
         self.hops[hop as usize].record(took);
     }
 
-    /// Records the steps of a write that this node led.
+    /// Records the step latencies of a write that this node handled as leader.
     pub fn record_steps(&self, steps: &WriteSteps) {
         for (hop, us) in [(Hop::Order, steps.order_us), (Hop::Quorum, steps.quorum_us), (Hop::Apply, steps.apply_us)] {
             self.hops[hop as usize].record_us(us.into());
         }
     }
 
-    /// Records how long another node took for a write.
+    /// Records the latency of a write that was forwarded to another node.
     pub fn record_forwarded_write(&self, took: Duration) {
         self.forwarded_writes.record(took);
     }
 
-    /// What the steps of writes took: admit, forward, order, disk and apply. That of the disk is on storaged's board, and empty here. Each
-    /// gateway counts the writes that pass it: admit and forward as the node that a client asked, order and apply as the leader's. In BFT mode order is all that
-    /// consensusd takes.
+    /// Returns the latency histograms of the write steps: admit, forward, order, disk and apply.
+    ///
+    /// The disk histogram is empty here because it is in storaged's status page. The node that received a write records
+    /// admit and forward, and the leader records order and apply. In BFT mode, order covers all time spent in
+    /// consensusd.
     pub fn steps(&self, is_bft: bool) -> [Counted; 5] {
         let hop = |hop: Hop| self.hops[hop as usize].counted();
         [
@@ -145,12 +148,12 @@ impl Metrics {
         ]
     }
 
-    /// Whole writes that clients sent to this node, refused ones included.
+    /// Returns the end-to-end latency of the writes that clients sent to this node, including rejected ones.
     pub fn writes(&self) -> Counted {
         self.all_of(&WRITES)
     }
 
-    /// Whole reads that clients sent to this node, refused ones included.
+    /// Returns the end-to-end latency of the reads that clients sent to this node, including rejected ones.
     pub fn reads(&self) -> Counted {
         self.all_of(&READS)
     }
@@ -166,19 +169,19 @@ impl Metrics {
         sum
     }
 
-    /// Number of requests by operation and code.
+    /// Returns the number of requests by operation and code.
     pub fn requests(&self) -> RequestCounts {
         self.requests.lock().clone()
     }
 
-    /// Durations of requests by operation.
+    /// Returns the request latency histograms by operation.
     pub fn durations(&self) -> Vec<(&'static str, Counted)> {
         let durations = self.durations.lock();
         let counted = durations.iter();
         counted.map(|(operation, durations)| (*operation, durations.counted())).collect()
     }
 
-    /// Durations of hops by their label.
+    /// Returns the hop latency histograms by label.
     pub fn hops(&self) -> [(&'static str, Counted); HOPS.len()] {
         HOPS.map(|(hop, label)| (label, self.hops[hop as usize].counted()))
     }

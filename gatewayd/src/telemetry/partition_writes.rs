@@ -1,11 +1,11 @@
-//! How many writes a second this gateway's clients make to each partition. The console adds those of all nodes up.
+//! Measures the write throughput of this gateway's clients per partition. The console sums the rates of all nodes.
 
 use mareedb_api::v1::PartitionRate;
 use mareedb_ipc::wire::GroupId;
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 
-/// Counts by partition, which begin anew with each turn.
+/// Write counts per partition, reset at the end of each interval.
 #[derive(Default)]
 pub struct PartitionWrites(Mutex<Counts>);
 
@@ -21,7 +21,7 @@ impl PartitionWrites {
         *self.0.lock().writes.entry(group).or_default() += 1;
     }
 
-    /// Ends a span of time, about once a second.
+    /// Closes the current interval and computes its rates. Called about once per second.
     pub(crate) fn turn(&self, now_ms: u64) {
         let mut counts = self.0.lock();
         let since_ms = std::mem::replace(&mut counts.since_ms, now_ms);
@@ -31,7 +31,7 @@ impl PartitionWrites {
         counts.last_rates = writes.map(|(group, writes)| (group.0.into(), rate(writes))).collect();
     }
 
-    /// Writes a second in the last span, of the partitions that had any.
+    /// Returns the writes per second in the last interval, omitting idle partitions.
     pub(crate) fn rates(&self) -> Vec<PartitionRate> {
         let counts = self.0.lock();
         let rates = counts.last_rates.iter();

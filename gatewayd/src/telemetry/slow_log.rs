@@ -1,7 +1,7 @@
-//! The slowest requests of the last hour, each with its steps.
+//! Records the slowest requests of the last hour with the timing of their steps.
 //!
-//! A write has two parts: one of the node that the client asked, and one of the leader's node. Session and number of the write are in both, so
-//! that whoever has the logs of all nodes can join them.
+//! The trace of a forwarded write has two parts: one on the node that received it and one on the leader. Both contain
+//! the write's session and sequence number, so they can be joined across nodes.
 
 use mareedb_api::v1;
 use mareedb_ipc::wire::lasting::command::SessionRef;
@@ -13,17 +13,19 @@ use std::fmt;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-/// Parts that are kept of a minute: of requests that clients sent to this node, and as many of writes that it led for others.
+/// Maximum number of parts retained per minute. The limit applies separately to client requests and to writes that
+/// other nodes forwarded to this leader.
 pub const A_MINUTE_MAX: usize = 10;
-/// Minutes that are kept, the present one included.
+/// Number of minutes retained, including the current one.
 const MINUTES_MAX: u64 = 60;
-/// A request takes the place of another one only if it took longer by more than this part of it. Many wait for the same disk, and are equally
-/// slow: both nodes of a write keep those that were answered first, so that their parts match.
+/// A request replaces another only if it is slower by more than `1 / MARGIN_DIVISOR`. Many requests wait for the same
+/// disk write and are about equally slow. The margin makes both nodes retain those that completed first, so that their
+/// parts match.
 const SAME: u64 = 8;
-/// The longest key.
+/// Maximum length of a recorded key prefix.
 const KEY_BYTES_MAX: usize = 100;
 
-/// Identity of a write, the same on all nodes: the end of its session's id, and its number in that.
+/// Identifies a write across nodes by the low 64 bits of its session id and its sequence number in that session.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct WriteId {
     session: u64,
@@ -32,42 +34,43 @@ pub struct WriteId {
 
 impl From<SessionRef> for WriteId {
     fn from(origin: SessionRef) -> WriteId {
-        // The rest is as random.
+        // All bits of the id are equally random, so the low half is enough.
         let bytes = origin.session.0.to_le_bytes();
-        let (end, _) = bytes.split_first_chunk().expect("16 bytes");
+        let (end, _) = bytes.split_first_chunk().expect("a session id has 16 bytes");
         WriteId { session: u64::from_le_bytes(*end), number: origin.sequence }
     }
 }
 
-/// A step of a part.
+/// One timed step of a [`Part`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Step {
     /// See [`v1::PartStep`].
     pub name: &'static str,
-    /// The node that it waited for; `None`: this one.
+    /// The node that the step waited for, or `None` for this node.
     pub node: Option<NodeId>,
-    /// When it began, after the part did.
+    /// Start of the step, relative to the start of the part.
     pub from: Duration,
-    /// How long it took.
+    /// Duration of the step.
     pub took: Duration,
 }
 
-/// A node's part of a slow request.
+/// The part of a slow request's trace that one node recorded.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Part {
-    /// `None`: it is a read, or was never sent.
+    /// The id of the write, or `None` for a read or a write that was never sent.
     pub write: Option<WriteId>,
-    /// `put`, `get`, `delete`, `range` or `txn`; empty: the client asked another node.
+    /// `put`, `get`, `delete`, `range` or `txn`. Empty if another node forwarded the request.
     pub operation: &'static str,
-    /// Its key as [`shown_key`] gives it; empty: it is not shown.
+    /// The key as returned by [`redacted_key`], or empty if it is hidden.
     pub key: Box<str>,
-    /// The group of its key; `None`: it came to none.
+    /// The group that owns the key, or `None` if the request was never routed.
     pub group: Option<GroupId>,
-    /// Its steps, in order.
+    /// The steps in chronological order.
     pub steps: Vec<Step>,
 }
 
-/// One word for each step, such as `disk/n2=0.0004+0.0021`: on node 2, from when on and how long, in seconds.
+/// Formats each step as one token. For example, `disk/n2=0.0004+0.0021` is a disk write on node 2, with its start and
+/// duration in seconds.
 impl fmt::Display for Part {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let operation = match self.operation {
@@ -90,7 +93,7 @@ impl fmt::Display for Part {
     }
 }
 
-/// A key up to its last slash, as text: what comes after that names somebody's order or account.
+/// Returns a key up to its last slash as text. The rest is dropped because it may identify a person's order or account.
 pub fn shown_key(key: &[u8]) -> Box<str> {
     let end = key.iter().rposition(|byte| *byte == b'/');
     let prefix = end.map_or(&b""[..], |end| &key[..=end]);
@@ -135,16 +138,16 @@ impl Kept {
 /// The slowest parts of each minute.
 #[derive(Default)]
 struct Slowest {
-    /// Those of a minute lie together, the oldest minute first.
+    /// Entries grouped by minute, oldest minute first.
     kept: Mutex<VecDeque<Kept>>,
-    /// The minute that `bar_us` holds for.
+    /// The minute to which `threshold_us` applies.
     minute: AtomicU64,
-    /// What does not take longer is not kept. Wrong for a moment at most: `kept` decides.
+    /// The latency that a part must exceed to be retained. It may be briefly stale, and `entries` is authoritative.
     bar_us: AtomicU64,
 }
 
 impl Slowest {
-    /// Whether a part may be among the slowest, without a lock: most are not.
+    /// Returns whether a part could be among the slowest. This check is lock-free because most parts are not.
     fn may_take(&self, minute: u64, took_us: u64) -> bool {
         took_us > self.bar_us.load(Ordering::Relaxed) || minute != self.minute.load(Ordering::Relaxed)
     }
@@ -178,7 +181,7 @@ impl Slowest {
     }
 }
 
-/// The slowest requests of each minute, for an hour.
+/// The slowest requests of each minute, retained for an hour.
 pub struct SlowLog {
     started: Instant,
     asked: Slowest,
@@ -192,12 +195,13 @@ impl Default for SlowLog {
 }
 
 impl SlowLog {
-    /// Adds a request that a client sent to this node, if it is among the slowest: only then `part` is called. `ended`: when it was answered.
+    /// Records a client request that completed at `finished`, if it is among the slowest. `part` is called only in that
+    /// case.
     pub fn asked(&self, ended: Instant, took: Duration, part: impl FnOnce() -> Part) {
         self.add(&self.asked, ended, took, part);
     }
 
-    /// The same for a write that this node led, and that another node sent.
+    /// Records a write that another node forwarded to this leader, if it is among the slowest.
     pub fn led(&self, ended: Instant, took: Duration, part: impl FnOnce() -> Part) {
         self.add(&self.led, ended, took, part);
     }
@@ -210,12 +214,12 @@ impl SlowLog {
         let (minute, took_us) = (self.minute(ended), micros(took));
         if to.may_take(minute, took_us) {
             let new = Kept { minute, at_unix_ms: world::wall_ms(), took_us, part: part() };
-            tracing::debug!(part = %new.part, took_us, "among the slowest of this minute");
+            tracing::debug!(part = %new.part, took_us, "request is among the slowest of this minute");
             to.add(new);
         }
     }
 
-    /// What was answered after this time, in milliseconds since 1970, and within the last hour, in order.
+    /// Returns the last hour's parts that completed after `since_unix_ms`, oldest first.
     pub fn parts(&self, since_unix_ms: u64) -> Vec<v1::SlowPart> {
         self.parts_at(Instant::now(), since_unix_ms)
     }
@@ -263,7 +267,7 @@ mod tests {
         let mut kept = took_ms(&log, at(99));
         assert_eq!(kept.len(), 60 * A_MINUTE_MAX);
         kept.sort_unstable();
-        // Within what counts as equally slow.
+        // Allow for the replacement margin.
         assert!(kept[0] >= 1000 - 1000 / SAME - 10, "{kept:?}");
         assert_eq!(took_ms(&log, at(129)).len(), 30 * A_MINUTE_MAX);
         assert!(took_ms(&log, at(159)).is_empty());
@@ -275,10 +279,10 @@ mod tests {
         for _ in 0..A_MINUTE_MAX {
             log.asked(log.started, Duration::from_millis(100), put);
         }
-        let never = || -> Part { panic!("it is not kept") };
+        let never = || -> Part { panic!("the part should not be built for a fast request") };
         log.asked(log.started, Duration::from_millis(100), never);
         log.asked(log.started, Duration::from_millis(112), never);
-        // Writes for others have places of their own.
+        // Forwarded writes have their own limit.
         log.led(log.started, Duration::from_millis(1), Part::default);
         log.asked(log.started, Duration::from_millis(113), put);
         let mut kept = took_ms(&log, log.started);

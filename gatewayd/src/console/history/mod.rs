@@ -1,6 +1,6 @@
-//! What happened, from the samples of all nodes: on one time axis, so that a cause stands above its effect.
+//! Merges the samples of all nodes onto one time axis, so that causes line up with their effects.
 //!
-//! Counts are added, peaks are kept, and no percentile is ever averaged.
+//! Counts are summed and peaks are preserved. Percentiles are never averaged.
 
 use super::annotations::marks;
 use super::events::events;
@@ -10,14 +10,14 @@ use mareedb_api::{ErrorCode, v1};
 use mareedb_ipc::{BOUNDS_US, Series};
 use std::collections::BTreeMap;
 
-/// A span of time that can be asked for.
+/// A time window that clients can request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Window {
     pub(crate) name: &'static str,
     pub(crate) ms: u64,
-    /// Where its samples are.
+    /// The series that holds the window's samples.
     pub(crate) series: Series,
-    /// Time that a point stands for.
+    /// Duration covered by one data point.
     step_ms: u64,
 }
 
@@ -30,7 +30,7 @@ const WINDOWS: [Window; 4] = [
 ];
 
 impl Window {
-    /// The window of this name; the hour without one.
+    /// Returns the window with this name. An empty name selects the last hour.
     pub(crate) fn named(name: &str) -> Option<Window> {
         match name {
             "" => Some(HOUR),
@@ -38,15 +38,17 @@ impl Window {
         }
     }
 
-    /// When it begins and ends: with whole steps, so that points stay where they are.
+    /// Returns the window's start and end, aligned to whole steps so that points do not shift between refreshes.
     fn bounds(self, now_ms: u64) -> (u64, u64) {
         let until = now_ms.next_multiple_of(self.step_ms);
         (until.saturating_sub(self.ms), until)
     }
 }
 
-/// The history of a window. `hour`: the last hour of all nodes, also of those that do not answer; `elections`: newest first; `names` of nodes by
-/// id.
+/// Builds the history of a window.
+///
+/// `hour` holds the last hour of samples from all nodes, including unreachable ones. `elections` is ordered newest
+/// first, and `names` maps node ids to names.
 pub(crate) fn history(
     window: Window,
     now_ms: u64,
@@ -59,7 +61,7 @@ pub(crate) fn history(
     let (from, until) = window.bounds(now_ms);
     let told_until = told_until(window, now_ms, samples);
     let points = points(window, from, until.min(told_until), samples);
-    // Seconds are too short for troubles, and only nodes that answer tell them.
+    // One-second samples are too short to detect problems, and are available only from reachable nodes.
     let mut told = if window.ms < HOUR.ms { hour.clone() } else { samples.clone() };
     for (node, hour) in hour {
         let known = told.entry(node.clone()).or_default();
@@ -69,7 +71,7 @@ pub(crate) fn history(
     }
     let leader_changes = leader_changes(from, hour, elections);
     let marks = marks(from, now_ms, &told, names);
-    // In BFT mode nobody leads, and nobody has to.
+    // BFT mode has no leader and needs none.
     let leaders = if is_bft { Vec::new() } else { leaders(from, until, &told, names) };
     v1::History {
         window: window.name.into(),
@@ -86,9 +88,10 @@ pub(crate) fn history(
     }
 }
 
-/// Until when all nodes have told that still do. Others' newest samples come a little later than one's own.
+/// Returns the time up to which all active nodes have reported. Samples from peers arrive slightly later than local
+/// ones.
 fn told_until(window: Window, now_ms: u64, samples: &SamplesByNode) -> u64 {
-    // As old as an answer may be that is not asked for again, with a sample that was not complete then.
+    // Allow for the maximum age of a cached response, plus the sample that was still incomplete when it was sent.
     let late_ms = 2 * window.series.step_ms() + 5_000;
     let newest = samples.values().filter_map(|samples| samples.last());
     let newest = newest.map(|sample| sample.at_unix_ms);
@@ -96,20 +99,20 @@ fn told_until(window: Window, now_ms: u64, samples: &SamplesByNode) -> u64 {
     lately.min().unwrap_or(u64::MAX)
 }
 
-/// The sums over all nodes by step.
+/// Sums the samples of all nodes for each step of the window.
 fn points(window: Window, from: u64, until: u64, samples: &SamplesByNode) -> Vec<v1::Point> {
     struct Sum {
         reads: u64,
         writes: u64,
         failed: u64,
         counts: BTreeMap<u32, u64>,
-        /// For how long each node told: the last step goes on.
+        /// Time covered by each node's samples. The last step may still be incomplete.
         told_ms: BTreeMap<String, u64>,
     }
     let mut sums: BTreeMap<u64, Sum> = BTreeMap::new();
     let all = samples.iter().flat_map(|(node, samples)| samples.iter().map(move |sample| (node, sample)));
     for (node, sample) in all {
-        // It belongs to the step in which its span ended.
+        // A sample belongs to the step in which its span ended.
         let end = sample.at_unix_ms.saturating_sub(1);
         if end < from || end >= until {
             continue;
@@ -150,7 +153,7 @@ fn points(window: Window, from: u64, until: u64, samples: &SamplesByNode) -> Vec
     points.collect()
 }
 
-/// Who led, by what most nodes said at each time.
+/// Returns the leadership periods, using the leader that most nodes reported at each time.
 fn leaders(from: u64, until: u64, samples: &SamplesByNode, names: &BTreeMap<u64, String>) -> Vec<v1::Leadership> {
     let mut said: BTreeMap<u64, BTreeMap<u64, usize>> = BTreeMap::new();
     let spans = samples.values().flatten().map(|sample| sample.span_ms);
@@ -163,7 +166,7 @@ fn leaders(from: u64, until: u64, samples: &SamplesByNode, names: &BTreeMap<u64,
     }
     let mut spans: Vec<v1::Leadership> = Vec::new();
     for (at, leaders) in said {
-        // Of equally many, one that is known.
+        // On a tie, prefer a known leader.
         let leader = leaders.into_iter().max_by_key(|(id, count)| (*count, *id > 0));
         let id = leader.map_or(0, |(id, _)| id);
         let node = match id {
@@ -172,7 +175,7 @@ fn leaders(from: u64, until: u64, samples: &SamplesByNode, names: &BTreeMap<u64,
         };
         let begins = at.saturating_sub(span_ms).max(from);
         match spans.last_mut() {
-            // Not over a gap in which nobody has told.
+            // Do not extend a period across a gap without samples.
             Some(last) if last.node == node && last.until_unix_ms >= begins => {
                 last.until_unix_ms = at;
             }
@@ -182,7 +185,7 @@ fn leaders(from: u64, until: u64, samples: &SamplesByNode, names: &BTreeMap<u64,
     spans
 }
 
-/// Changes of the data's leader in the window, and the one before it; newest first.
+/// Returns the latest leader changes of the data partitions, newest first. They may predate the window.
 fn leader_changes(from: u64, samples: &SamplesByNode, elections: &[v1::Election]) -> Vec<v1::LeaderChange> {
     const SHOWN_MAX: usize = 20;
     let mut changes = Vec::new();
@@ -190,11 +193,11 @@ fn leader_changes(from: u64, samples: &SamplesByNode, elections: &[v1::Election]
         let mut before = elections[at + 1..].iter();
         let before = before.find(|before| before.group == election.group);
         let is_change = before.is_none_or(|before| before.leader != election.leader);
-        // All groups change together, nearly always: the data's is what clients felt.
+        // Groups nearly always change leaders together, and only the data partitions affect clients.
         if !is_change || election.group == 0 {
             continue;
         }
-        // Before the first leader there was nobody to wait.
+        // No writes were waiting before the first election.
         let is_recent = election.at_unix_ms >= from && before.is_some();
         changes.push(v1::LeaderChange {
             at_unix_ms: election.at_unix_ms,
@@ -211,7 +214,8 @@ fn leader_changes(from: u64, samples: &SamplesByNode, elections: &[v1::Election]
     changes
 }
 
-/// How long the slowest write took that was answered around a time: the end of its bucket. `None`: there was none, or nobody knows.
+/// Returns the latency of the slowest write that completed near `around_ms`, as the upper bound of its bucket, or
+/// `None` if no write was recorded.
 fn longest_write_ms(samples: &SamplesByNode, around_ms: u64) -> Option<u64> {
     let near = samples.values().flatten().filter(|sample| {
         let began = sample.at_unix_ms.saturating_sub(sample.span_ms.into());
@@ -225,7 +229,7 @@ fn longest_write_ms(samples: &SamplesByNode, around_ms: u64) -> Option<u64> {
     Some(us.div_ceil(1_000))
 }
 
-/// Failed requests by code, the most frequent first.
+/// Counts failed requests by error code, most frequent first.
 fn failures(from: u64, samples: &SamplesByNode) -> v1::Failures {
     let mut counts = [0; FAILURES.len()];
     let samples = samples.values().flatten();
@@ -240,8 +244,8 @@ fn failures(from: u64, samples: &SamplesByNode) -> v1::Failures {
         .collect();
     items.sort_by_key(|item| std::cmp::Reverse(item.count));
     let text = match counts.iter().sum::<u64>() {
-        0 => "No request failed by the cluster's fault.".to_owned(),
-        all => format!("{} failed by the cluster's fault.", count_of(all)),
+        0 => "No requests failed with a server-side error.".to_owned(),
+        all => format!("{} failed with a server-side error.", count_of(all)),
     };
     v1::Failures { text, items }
 }
@@ -250,23 +254,23 @@ pub(super) fn count_of(requests: u64) -> String {
     count(usize::try_from(requests).unwrap_or(usize::MAX), "request")
 }
 
-/// What a failure means for clients.
+/// Explains what an error code means for clients.
 fn means(code: ErrorCode) -> &'static str {
     match code {
-        ErrorCode::NoQuorum => "Nobody led until their time was over. Nothing was done, and clients may ask again.",
+        ErrorCode::NoQuorum => "The requests timed out waiting for a leader. They were not executed and can be retried.",
         ErrorCode::NotReady => {
-            "The node that was asked did not serve. Nothing was done, and clients may ask another one."
+            "The node was not ready. The requests were not executed and can be retried on another node."
         }
-        ErrorCode::OutcomeUnknown => "Written or not: clients find out by repeating it with the same idempotency key.",
+        ErrorCode::OutcomeUnknown => "The writes may or may not have been applied. Retry with the same idempotency key to find out.",
         ErrorCode::Overloaded => {
-            "More was asked than can be served in good time. Nothing was done, and clients may ask again after a pause."
+            "The node was overloaded. The requests were not executed and can be retried after a delay."
         }
-        ErrorCode::QuotaExceeded => "The store is as full as it may be. Delete keys, or raise storage.quota_bytes.",
+        ErrorCode::QuotaExceeded => "The storage quota is exhausted. Delete keys, or raise storage.quota_bytes.",
         _ => "",
     }
 }
 
-/// The highest load of any node by a quarter of an hour, over a day.
+/// Returns the peak load across all nodes for each 15 minutes of the last day.
 pub(crate) fn day(now_ms: u64, samples: &SamplesByNode) -> v1::LoadCurve {
     const STEP_MS: u64 = 900_000;
     const STEPS: usize = 96;

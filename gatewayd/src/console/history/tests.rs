@@ -3,7 +3,7 @@ use crate::telemetry::metrics::DISK;
 
 const NOW: u64 = 1_700_000_000_000;
 
-/// A sample of ten seconds that ended so many seconds before now.
+/// Returns a ten-second sample that ended `seconds_ago` before `NOW`.
 fn sample(seconds_ago: u64) -> v1::Sample {
     v1::Sample {
         at_unix_ms: NOW - seconds_ago * 1_000,
@@ -20,7 +20,7 @@ fn sample(seconds_ago: u64) -> v1::Sample {
     }
 }
 
-/// Samples of the last ten minutes, after a change.
+/// Returns ten minutes of samples. `change` may modify each sample, or drop it by returning false.
 fn samples(change: impl Fn(u64, &mut v1::Sample) -> bool) -> Vec<v1::Sample> {
     let all = (0..60).rev().map(|at| at * 10);
     all.filter_map(|ago| {
@@ -48,7 +48,7 @@ fn counts_of_all_nodes_are_added() {
     assert_eq!((last.first_bucket, &*last.write_counts), (12, &[160, 0, 40][..]));
     let first = history.points.first().unwrap();
     assert_eq!(first.writes_per_s, 5.0);
-    // Nobody knows of the time before.
+    // There are no points before the first sample.
     assert!(history.points.len() < 35, "{}", history.points.len());
 }
 
@@ -72,9 +72,9 @@ fn a_node_that_fell_silent_is_down_since_then_and_one_that_came_back_was() {
     assert_eq!(marks, [("node3", "down", true), ("node2", "down", false)]);
     assert_eq!(
         history.events[0].text,
-        "node2 went down. node1 leads since then; writes waited up to 1 ms. No request failed."
+        "node2 went down. node1 became leader; writes waited up to 1 ms. No requests failed."
     );
-    assert_eq!(history.events[1].text, "node3 was down for 100 s. No request failed.");
+    assert_eq!(history.events[1].text, "node3 was down for 100 s. No requests failed.");
     assert_eq!(history.leader_changes[0].from, "node2");
 }
 
@@ -99,9 +99,9 @@ fn restarts_and_slow_disks_are_marked() {
         texts,
         [
             "6 requests failed within 30 s.",
-            "The disk of node1 stands still since then.",
+            "The disk of node1 stalled and has not recovered.",
             "The disk of node1 was slow for 50 s.",
-            "A daemon of node1 was started again.",
+            "A daemon on node1 restarted.",
         ]
     );
 }
@@ -137,7 +137,7 @@ fn nobody_leads_where_most_know_no_leader() {
 #[test]
 fn an_outage_comes_before_all_that_matters_less() {
     let node = samples(|ago, sample| {
-        // A disk that has a bad time again and again.
+        // The disk is intermittently slow.
         if ago > 200 && ago % 60 < 20 {
             sample.step_us[DISK] = 64_000;
         }
@@ -147,7 +147,7 @@ fn an_outage_comes_before_all_that_matters_less() {
         true
     });
     let history = shown(&[("node1".into(), node)].into(), &[]);
-    assert_eq!(history.events[0].text, "Nobody led for 30 s: reads and writes waited, and 93 requests failed.");
+    assert_eq!(history.events[0].text, "No leader for 30 s: reads and writes were blocked, and 93 requests failed.");
 }
 
 #[test]
@@ -174,7 +174,7 @@ fn a_node_that_was_removed_is_not_down() {
     let all = [("node1".into(), gone.clone()), ("node9".into(), gone)];
     let history = shown(&all.into(), &[]);
     let down: Vec<&str> = history.marks.iter().map(|mark| &*mark.node).collect();
-    assert_eq!(down, ["node1"], "node9 is no member any more");
+    assert_eq!(down, ["node1"], "node9 is no longer a member");
 }
 
 #[test]

@@ -1,4 +1,4 @@
-//! What the judge says of chains.
+//! Tests the diagnostics for TamperLock chains.
 
 use super::*;
 use crate::service::tamperlock::tests::{quarantine, sound};
@@ -22,7 +22,7 @@ fn needs_operator() -> Healing {
     Healing::NeedsOperator("no sound majority is left".into())
 }
 
-/// The commands of a finding that are TamperLock's, without what all begin with.
+/// Returns a finding's TamperLock commands without their common prefix.
 fn orders(found: &v1::Reason) -> Vec<&str> {
     let commands = found.steps.iter().map(|step| &step.command);
     commands.filter_map(|command| command.strip_prefix("maree-db-cli tamperlock ")).collect()
@@ -41,14 +41,14 @@ fn a_copy_in_quarantine_is_named_with_its_cause_and_is_no_spare() {
     let world = world_with(|chain| quarantine(chain, 3, QuarantineCause::Outvoted(AT), copying));
     let (judgement, headline) = world.judge();
     assert_eq!((judgement.verdict, judgement.to_spare), (Verdict::Degraded, 0));
-    assert_eq!(headline.title, "Works, but the copy on node3 is in quarantine");
+    assert_eq!(headline.title, "Available, but the replica on node3 is quarantined");
     let [found] = &judgement.reasons[..] else {
         panic!("{:?}", judgement.reasons);
     };
     assert_eq!((&*found.code, found.node.as_deref()), ("CHAIN_MISMATCH", Some("node3")));
     assert_eq!(
         found.message,
-        "the copy on node3 is in quarantine, since it differs from the majority from the write of revision 900 on (leaf 41, log entry 43); \
+        "the replica on node3 is quarantined because it differs from the majority starting at revision 900 (leaf 41, log entry 43); \
          it gets a new copy from node2, 1.4 MB so far (maree-db-cli tamperlock status)"
     );
     assert_eq!(orders(found), ["status"]);
@@ -64,10 +64,10 @@ fn the_headline_names_all_copies_in_quarantine() {
             quarantine(chain, node, damaged(), needs_operator());
         }
     });
-    let title = "Works, but the copies on node2 and node3 are in quarantine";
+    let title = "Available, but the replicas on node2 and node3 are quarantined";
     assert_eq!(world.judge().1.title, title);
     let chains = [crate::service::tamperlock::tests::document(&world.view, &world.chains[0])];
-    let text = "The copies on node2 and node3 are in quarantine.";
+    let text = "The replicas on node2 and node3 are quarantined.";
     assert_eq!(tamperlock(&world.view, &chains).text, text);
 }
 
@@ -100,9 +100,9 @@ fn without_a_majority_no_node_is_blamed() {
         assert_eq!(judgement.verdict, Verdict::Degraded);
         (headline.title, judgement.reasons[0].node.clone())
     };
-    let outvoted = "Works, but the copy on node2 is wrong";
+    let outvoted = "Available, but the replica on node2 has diverged";
     assert_eq!(found(&[2], true), (outvoted.into(), Some("node2".into())));
-    let undecided = "Works, but the copies differ, and no majority agrees";
+    let undecided = "Available, but the replicas have diverged, and no majority agrees";
     assert_eq!(found(&[1, 2, 3], false), (undecided.into(), None));
 }
 
@@ -116,7 +116,7 @@ fn with_all_in_quarantine_no_election_is_promised() {
     world.view.groups[1].leader = None;
     let (judgement, headline) = world.judge();
     assert_eq!((judgement.verdict, headline.level), (Verdict::NoQuorum, "bad"));
-    assert_eq!(headline.title, "Nothing can be served: every copy is in quarantine");
+    assert_eq!(headline.title, "Unavailable: every replica is quarantined");
     assert!(judgement.reasons.iter().all(|found| found.code == "CHAIN_MISMATCH"));
     assert!(orders(&judgement.reasons[0]).contains(&"release TRUSTED --group 1"));
     let of_one = orders(&judgement.reasons[1]);
@@ -124,7 +124,7 @@ fn with_all_in_quarantine_no_election_is_promised() {
 
     world.chains[0].replicas[2].standing.quarantine = None;
     let (judgement, headline) = world.without(3, DownReason::Refused).judge();
-    assert_eq!(headline.title, "Nothing can be served: every copy that is online is in quarantine");
+    assert_eq!(headline.title, "Unavailable: every replica that is online is quarantined");
     assert!(judgement.reasons[0].means.contains("Start node3"));
 }
 
@@ -134,7 +134,7 @@ fn a_new_cluster_is_not_healthy_before_its_chain_has_begun() {
     world.view.ready = false;
     assert_eq!(world.title(), "This node is starting");
     world.view.lacks_data = true;
-    assert_eq!(world.judge().0.verdict, Verdict::Healthy, "a node joins");
+    assert_eq!(world.judge().0.verdict, Verdict::Healthy, "a joining node should not affect the verdict");
 }
 
 #[test]
@@ -143,7 +143,7 @@ fn a_node_that_knows_only_its_own_quarantine_is_not_starting() {
     world.view.members.clear();
     world.view.quarantine = Some(damaged().to_string());
     let (judgement, headline) = world.judge();
-    assert_eq!(headline.title, "The copy on node1 is in quarantine");
+    assert_eq!(headline.title, "The replica on node1 is quarantined");
     assert_eq!(judgement.reasons.len(), 1, "{:?}", judgement.reasons);
 }
 
@@ -172,8 +172,8 @@ fn a_rebuild_is_told_for_a_day_and_leaves_the_verdict_alone() {
         let notices = judgement.notices.into_iter();
         notices.map(|notice| notice.message).collect::<Vec<_>>()
     };
-    let told = "the copy on node3 was rebuilt from node1 23 h ago, since its files are damaged: state/1/tables/7 has a wrong checksum; \
-                the old files are in state/suspect-4 of its data directory";
+    let told = "the replica on node3 was rebuilt from node1 23 h ago because its files are damaged: state/1/tables/7 has a wrong checksum; \
+                the old files are under state/suspect-4 in its data directory";
     assert_eq!(notices(23 * 3_600_000), [told]);
     assert!(notices(24 * 3_600_000).is_empty());
 }

@@ -16,7 +16,7 @@ struct World {
 }
 
 impl World {
-    /// Three nodes in order, seen from node1.
+    /// Returns a healthy three-node cluster as seen from node1.
     fn well() -> World {
         World {
             view: crate::router::tests::view(1, 1),
@@ -28,7 +28,7 @@ impl World {
         }
     }
 
-    /// A node is gone; its machine still refuses connections, or does not.
+    /// Takes a node offline. `reason` determines whether its host refuses connections or is unreachable.
     fn without(mut self, node: usize, why: DownReason) -> World {
         let member = &mut self.view.members[node - 1];
         (member.online, member.last_contact_ms) = (false, Some(300_000));
@@ -68,31 +68,31 @@ fn each_state_has_its_headline() {
         let (_, headline) = world.judge();
         format!("{}: {}", headline.level, headline.title)
     };
-    assert_eq!(title(World::well()), "ok: All is well");
-    assert_eq!(title(World::well().without(3, refused)), "warn: Works, but node3 is down and nothing is to spare");
+    assert_eq!(title(World::well()), "ok: The cluster is healthy");
+    assert_eq!(title(World::well().without(3, refused)), "warn: Available, but node3 is down and quorum is at risk");
     assert_eq!(
         title(World::well().without(2, silent).without(3, refused)),
-        "bad: Reads and writes wait: 2 of 3 nodes are down"
+        "bad: No quorum: 2 of 3 nodes are down"
     );
     assert_eq!(
         title(World::well().without(2, silent).without(3, silent)),
-        "bad: You look through node1, and it is cut off"
+        "bad: You are connected to node1, which is isolated"
     );
     let mut leaderless = World::well();
     leaderless.view.groups[1].leader = None;
-    assert_eq!(title(leaderless), "bad: Reads and writes wait for an election");
+    assert_eq!(title(leaderless), "bad: Reads and writes are waiting for a leader election");
     let mut forming = World::well();
     forming.view.forming = Some(Forming { message: "node3 has not answered".into(), awaited: vec!["node3".into()] });
-    assert_eq!(title(forming), "unknown: The cluster is forming: node3 is awaited");
+    assert_eq!(title(forming), "unknown: The cluster is forming: waiting for node3");
     let mut joining = World::well();
     joining.view.members[2].joining = true;
-    assert_eq!(title(joining), "ok: All is well, and node3 is joining");
+    assert_eq!(title(joining), "ok: The cluster is healthy, and node3 is joining");
     let mut stalled = World::well();
     stalled.view.members[1].disk_stalled = true;
-    assert_eq!(title(stalled), "warn: Works, but the disk of node2 stands still");
+    assert_eq!(title(stalled), "warn: Available, but the disk of node2 is stalled");
     let mut stalled = World::well().without(3, refused);
     stalled.view.members[1].disk_stalled = true;
-    assert_eq!(title(stalled), "bad: Writes wait: the disk of node2 stands still");
+    assert_eq!(title(stalled), "bad: Writes are blocked: the disk of node2 is stalled");
 }
 
 #[test]
@@ -102,7 +102,7 @@ fn a_partition_without_a_quorum_is_told_as_that_with_the_nodes_to_start() {
     data.replicas.retain(|(_, node, _)| *node == NodeId(3));
     (data.leader, data.partition) = (None, Some(Default::default()));
     let (judgement, headline) = world.judge();
-    assert_eq!(headline.title, "Too few copies of partition 1 are online");
+    assert_eq!(headline.title, "Too few replicas of partition 1 are online");
     assert_eq!(Vec::from_iter(judgement.reasons.iter().map(|reason| &*reason.code)), ["NO_QUORUM", "MEMBER_DOWN"]);
 }
 
@@ -110,11 +110,11 @@ fn a_partition_without_a_quorum_is_told_as_that_with_the_nodes_to_start() {
 fn what_is_enough_without_a_quorum_is_told() {
     let world = World::well().without(2, DownReason::Unreachable).without(3, DownReason::Refused);
     let (judgement, headline) = world.judge();
-    assert_eq!(headline.text, "Start node2 or node3: one of them is enough. No acknowledged write is lost meanwhile.");
-    // Who is down is said there, too, with what to do for each.
+    assert_eq!(headline.text, "Start node2 or node3: one of them is enough. No acknowledged writes are lost.");
+    // Each offline member also gets its own finding with a remedy.
     let about: Vec<_> = judgement.reasons.iter().map(|reason| &*reason.code).collect();
     assert_eq!(about, ["NO_QUORUM", "MEMBER_DOWN", "MEMBER_DOWN"]);
-    // The page begins with the quickest way out, and says last what is left until then.
+    // The console lists the quickest remedy first, and the options that remain without a quorum last.
     let (mut findings, _) = judgement.split();
     assert_eq!(findings.pop().unwrap().code, "NO_QUORUM");
     assert_eq!(findings[0].node.as_deref(), Some("node3"));
@@ -128,9 +128,9 @@ fn a_member_that_refuses_is_told_from_one_that_is_silent() {
         (found.headline, found.steps[0].command.clone())
     };
     let (headline, _) = found(DownReason::Refused);
-    assert_eq!(headline, "Maree-DB does not run on node3");
+    assert_eq!(headline, "Maree-DB is not running on node3");
     let (headline, command) = found(DownReason::Unreachable);
-    assert_eq!(headline, "node3 is silent");
+    assert_eq!(headline, "node3 is unreachable");
     assert_eq!(command, "ping -c 3 127.0.0.3");
 }
 
@@ -159,16 +159,16 @@ fn a_daemon_that_keeps_dying_counts_as_failed() {
     let told = Told { at_ms: 1_700_000_000_000, ..Told::default() };
     world.told.insert("node2".into(), told);
     world.restarts.insert("node2".into(), [0, 3, 0]);
-    assert_eq!(world.title(), "All is well");
+    assert_eq!(world.title(), "The cluster is healthy");
     world.restarts.insert("node2".into(), [0, 9, 0]);
     let (judgement, headline) = world.judge();
-    assert_eq!(headline.title, "Works, but storaged on node2 keeps dying");
+    assert_eq!(headline.title, "Available, but storaged on node2 keeps crashing");
     assert_eq!((judgement.to_spare, judgement.verdict), (0, Verdict::Healthy));
     let spare = spare(&world.view, &judgement);
     assert_eq!(spare.marks, ["needed", "unsteady", "needed"]);
-    // What was told long ago counts no more.
+    // A stale report is ignored.
     world.told.get_mut("node2").unwrap().at_ms -= 60_000;
-    assert_eq!(world.title(), "All is well");
+    assert_eq!(world.title(), "The cluster is healthy");
 }
 
 #[test]
@@ -194,11 +194,11 @@ fn a_daemon_that_runs_again_keeps_dying_no_more() {
         world.restarts.insert("node2".into(), [0, 0, 9]);
         world.title()
     };
-    assert_eq!(title(5), "Works, but gatewayd on node2 keeps dying");
-    assert_eq!(title(150), "All is well");
+    assert_eq!(title(5), "Available, but gatewayd on node2 keeps crashing");
+    assert_eq!(title(150), "The cluster is healthy");
 }
 
-/// What a node told that hears these others, and follows this leader.
+/// Returns the report of a node that follows `leader` and has the given last-contact times for its peers.
 fn hears(others: &[(&str, u64)], leader: u64) -> Told {
     let mut told = Told { at_ms: 1_700_000_000_000, ..Told::default() };
     let heard = others.iter().map(|(node, ms)| v1::Heard {
@@ -211,12 +211,12 @@ fn hears(others: &[(&str, u64)], leader: u64) -> Told {
     told
 }
 
-/// node1 and node2 do not hear each other; node3 hears both.
+/// node1 and node2 cannot reach each other, but node3 can reach both.
 #[test]
 fn a_cut_link_is_told_as_one_from_every_side() {
     let silent = DownReason::Unreachable;
     let third = || hears(&[("node1", 40), ("node2", 50)], 2);
-    // From node1, while node2 leads.
+    // Seen from node1, with node2 as the leader.
     let mut world = World::well().without(2, silent);
     world.told.insert("node3".into(), third());
     world.view.members[2].rest_addr = "127.0.0.3:8080".into();
@@ -224,21 +224,21 @@ fn a_cut_link_is_told_as_one_from_every_side() {
         group.leader = None;
     }
     let (judgement, headline) = world.judge();
-    assert_eq!(headline.title, "node1 does not hear node2, which leads");
+    assert_eq!(headline.title, "node1 cannot reach the leader, node2");
     assert_eq!(judgement.reasons[0].steps[0].link, "http://127.0.0.3:8080/cluster");
-    // From node1, while node1 leads.
+    // Seen from node1, with node1 as the leader.
     let mut world = World::well().without(2, silent);
     world.told.insert("node3".into(), third());
-    assert_eq!(world.title(), "Works, but node1 and node2 do not hear each other");
-    // From node3, without a write.
+    assert_eq!(world.title(), "Available, but node1 and node2 cannot reach each other");
+    // Seen from node3, with no writes and therefore no lag.
     let mut world = World::well();
     world.view.me.name = "node3".into();
     world.view.me.id = Some(mareedb_ipc::wire::NodeId(3));
     for (node, other) in [("node1", "node2"), ("node2", "node1")] {
         world.told.insert(node.into(), hears(&[(other, 60_000), ("node3", 40)], 1));
     }
-    assert_eq!(world.title(), "Works, but node1 and node2 do not hear each other");
-    // From node3, where node1 falls behind.
+    assert_eq!(world.title(), "Available, but node1 and node2 cannot reach each other");
+    // Seen from node3, with node1 lagging.
     let mut world = World::well();
     world.view.me.name = "node3".into();
     for group in &mut world.view.groups {
@@ -246,14 +246,14 @@ fn a_cut_link_is_told_as_one_from_every_side() {
     }
     world.view.members[0].lag_ms = Some(9_000);
     world.told.insert("node1".into(), hears(&[("node2", 60_000), ("node3", 40)], 0));
-    assert_eq!(world.title(), "Works, but node1 and node2 do not hear each other");
+    assert_eq!(world.title(), "Available, but node1 and node2 cannot reach each other");
 }
 
 #[test]
 fn no_link_is_cut_because_a_node_is_or_was_away() {
     let now_ms = 1_700_000_000_000;
     let is_cut = |world: &World| world.judge().0.wrong().iter().any(|reason| reason.code == "LINK_CUT");
-    // node3 is back, and both were asked before they had heard each other.
+    // node3 has returned, and both peers were polled before they had reconnected.
     let mut world = World::well();
     world.told.insert("node2".into(), hears(&[("node1", 40), ("node3", 60_000)], 1));
     world.told.insert("node3".into(), hears(&[("node1", 40), ("node2", 60_000)], 1));
@@ -261,18 +261,18 @@ fn no_link_is_cut_because_a_node_is_or_was_away() {
     assert!(!is_cut(&world));
     world.missed_ms.insert("node3".into(), now_ms - 10_000);
     assert!(is_cut(&world));
-    // This node has started after the death of node3, which it has never heard.
+    // This node started after node3 failed and has never had contact with it.
     let mut world = World::well().without(3, DownReason::Refused);
     world.view.members[2].last_contact_ms = None;
     world.told.insert("node2".into(), hears(&[("node1", 40), ("node3", 60_000)], 1));
     assert!(!is_cut(&world));
-    // node3 lives, and this node has only just begun to listen.
+    // node3 is running, but this node has only just started to observe its peers.
     world.told.insert("node2".into(), hears(&[("node1", 40), ("node3", 40)], 1));
     world.missed_ms.insert("node2".into(), now_ms - 500);
     assert!(!is_cut(&world));
     world.missed_ms.insert("node2".into(), now_ms - 10_000);
     assert!(is_cut(&world));
-    // node2 is behind, since its leader is dead.
+    // node2 is lagging because its leader is down.
     let mut world = World::well().without(3, DownReason::Refused);
     for group in &mut world.view.groups {
         group.leader = Some(NodeId(3));
@@ -282,7 +282,7 @@ fn no_link_is_cut_because_a_node_is_or_was_away() {
     assert!(!is_cut(&world));
 }
 
-/// What a node told before it died, of another one that died with it, is no news.
+/// A report from before two nodes failed together is no evidence that either is still running.
 #[test]
 fn nodes_that_die_together_are_down() {
     let refused = DownReason::Refused;
@@ -298,7 +298,7 @@ fn nodes_that_die_together_are_down() {
         reasons.map(|reason| reason.code).collect()
     };
     assert_eq!(codes(&world), ["NO_QUORUM", "MEMBER_DOWN", "MEMBER_DOWN"]);
-    // Nor is it while node3 lives on and was not asked again.
+    // The old report is also ignored if node3 is still online but has not been polled again.
     world.view.members[2].online = true;
     assert_eq!(codes(&world), ["MEMBER_DOWN"]);
 }
@@ -310,7 +310,7 @@ fn a_full_disk_of_another_node_is_told() {
     told.vitals.lately.as_mut().unwrap().disk_full = true;
     world.told.insert("node3".into(), told);
     let (judgement, headline) = world.judge();
-    assert_eq!(headline.title, "Works, but the disk of node3 is full");
+    assert_eq!(headline.title, "Available, but the disk of node3 is full");
     assert_eq!((judgement.verdict, judgement.to_spare), (Verdict::Degraded, 0));
 }
 
@@ -325,13 +325,13 @@ fn a_disk_is_slow_by_its_own_measure() {
         world.told.insert("node3".into(), told);
         world.title()
     };
-    let slow = "Works, but the disk of node3 is slow";
+    let slow = "Available, but the disk of node3 is slow";
     assert_eq!(told(64_000, 1_300, 500), slow);
-    // Of a few writes one is late on any disk now and then.
-    assert_eq!(told(64_000, 1_300, 20), "All is well");
-    // A disk that always takes so long, and a quick one that takes longer than usual.
+    // With few writes, one outlier can make any disk look slow.
+    assert_eq!(told(64_000, 1_300, 20), "The cluster is healthy");
+    // A disk is not slow if it is near its baseline, is below the absolute threshold, or has no baseline.
     for (us, usual_us) in [(64_000, 60_000), (12_000, 1_000), (64_000, 0)] {
-        assert_eq!(told(us, usual_us, 500), "All is well");
+        assert_eq!(told(us, usual_us, 500), "The cluster is healthy");
     }
 }
 
@@ -346,7 +346,7 @@ fn the_settings_for_a_slow_link_are_valid_and_enough() {
             format!("{key} = {}", &value[..digits.unwrap_or(value.len())])
         });
         let text = format!("[cluster]\n{}\n", settings.join("\n"));
-        let config = mareedb_config::parse(&text, "x").expect("they are allowed");
+        let config = mareedb_config::parse(&text, "x").expect("the recommended settings should be valid");
         let heartbeat_ms = config.cluster.heartbeat_interval_ms();
         assert!(heartbeat_ms * 4 >= round_trip_ms * 5, "{advice}");
     }
@@ -377,14 +377,14 @@ fn a_notice_says_what_can_be_done_and_only_if_it_can() {
     world.view.waiting = vec![("node9".into(), addr.into())];
     assert!(notices(&world).ends_with(&format!("add-node {addr}")));
     world.view.waiting = vec![("node2".into(), addr.into())];
-    assert!(notices(&world).contains("give it another cluster.node_id"));
-    // It may come back, or be lost: the operator knows.
+    assert!(notices(&world).contains("give the new node a different cluster.node_id"));
+    // Only the operator knows whether the member will return, so both remedies are offered.
     world.view.members[1].online = false;
     let both = notices(&world);
-    assert!(both.contains("--replace node2") && both.contains("If it comes back"));
+    assert!(both.contains("--replace node2") && both.contains("If it will return"));
     world.view.members[1].addr = addr.into();
-    assert!(notices(&world).contains("to take its own place"));
-    // Without a quorum nobody can be added, and a member that has moved may be what lacks.
+    assert!(notices(&world).contains("is waiting to rejoin"));
+    // No node can be added without a quorum, but a moved member may be the reason why the quorum is lost.
     world.view.moved = vec![("node2".into(), addr.into())];
     for member in &mut world.view.members {
         member.online = false;
@@ -405,7 +405,7 @@ fn a_node_that_stalls_because_it_keeps_dying_failed_once() {
     let told = Told { at_ms: 1_700_000_000_000, ..Told::default() };
     world.told.insert("node2".into(), told);
     world.restarts.insert("node2".into(), [0, 9, 0]);
-    // While its storaged starts, it acknowledges nothing.
+    // The node cannot acknowledge writes while its storaged is starting.
     for is_stalled in [false, true] {
         world.view.members[1].disk_stalled = is_stalled;
         assert_eq!(world.judge().0.to_spare, 1);

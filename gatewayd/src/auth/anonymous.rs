@@ -1,4 +1,4 @@
-//! Who still comes without credentials, between `auth on` and `auth close`.
+//! Tracks the clients that still connect without credentials between `auth on` and `auth close`.
 
 use mareedb_api::v1;
 use mareedb_ipc::world::wall_ms;
@@ -6,18 +6,18 @@ use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
-/// Addresses that are remembered. A further one takes the place of the one that is silent for longest.
+/// Maximum number of tracked addresses. A new address evicts the least recently seen one.
 const ADDRESSES_MAX: usize = 128;
 const HOUR_MS: u64 = 3_600_000;
 
-/// By call: how often it was made, and when last.
+/// The request count and the time of the last request, by call name.
 type Calls = BTreeMap<String, (u64, u64)>;
 
 #[derive(Default)]
 pub(crate) struct Callers(Mutex<BTreeMap<IpAddr, Calls>>);
 
 impl Callers {
-    /// `call` is one of few names.
+    /// Counts an anonymous request. `call` must come from a small, fixed set of names.
     pub(crate) fn count(&self, address: IpAddr, call: &str) {
         let mut all = self.0.lock();
         if all.len() >= ADDRESSES_MAX && !all.contains_key(&address) {
@@ -32,7 +32,7 @@ impl Callers {
         }
     }
 
-    /// Those of the last hour.
+    /// Returns the anonymous callers seen in the last hour.
     pub(crate) fn lately(&self, node: &str) -> Vec<v1::AnonymousCaller> {
         let (since, all) = (wall_ms().saturating_sub(HOUR_MS), self.0.lock());
         let calls = all.iter().flat_map(|(address, calls)| calls.iter().map(move |call| (address, call)));

@@ -1,6 +1,8 @@
-//! The audit log (docs/audit.md): acts of operators, refusals, and reads and writes under some prefixes. Never a value, a header or a secret.
+//! The audit log (docs/audit.md). It records administrative actions, rejections, and reads and writes under the
+//! configured prefixes. It never contains a value, a header or a secret.
 //!
-//! Lines go into a pipe, and the supervisor writes the file. Equal acts and refusals are summed up, or one caller could fill the disk.
+//! Lines are sent through a pipe to the supervisor, which writes the file. Identical actions and rejections are
+//! aggregated so that one caller cannot fill the disk.
 
 use super::{Act, Operation, Transport, Who};
 use mareedb_api::{ApiError, ErrorCode};
@@ -16,16 +18,17 @@ use std::os::fd::{AsRawFd, OwnedFd};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 
-/// How many different lines are counted at once. Further rejections are summed up without their details.
+/// Maximum number of distinct lines tracked per interval. Further rejections are aggregated without their details.
 const SUMS_MAX: usize = 1024;
-/// The same for one user at one address, so that one caller cannot hide the rejections of others.
+/// Maximum number of distinct rejections tracked per user and address, so that one caller cannot hide those of others.
 const SUMS_OF_CALLER_MAX: usize = 64;
-/// Characters of `what` in one line, so that one write to the pipe takes all of it (PIPE_BUF). A longer text takes several lines.
+/// Maximum characters of `what` per line, which keeps each pipe write atomic (PIPE_BUF). Longer text is split across
+/// lines.
 const TEXT_MAX: usize = 600;
 
 nix::ioctl_read_bad!(unread_bytes, nix::libc::FIONREAD, i32);
 
-/// What a line is about.
+/// The kind of event that an audit line records.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum Event {
@@ -67,12 +70,12 @@ struct Stamped<'a> {
     repeats: Option<u64>,
 }
 
-/// Shortens a text that an unknown caller may have chosen.
+/// Truncates text that may come from an untrusted caller.
 fn cut(text: &str) -> String {
     text.chars().take(TEXT_MAX).collect()
 }
 
-/// Splits a text into parts that each fit a line, after a comma where there is one. There is at least one part.
+/// Splits text into one or more parts that each fit in a line, breaking after a comma where possible.
 fn split(mut text: &str) -> Vec<String> {
     let mut parts = Vec::new();
     loop {
@@ -88,17 +91,17 @@ fn split(mut text: &str) -> Vec<String> {
     }
 }
 
-/// The lines that were written since the last sums.
+/// The lines written in the current aggregation interval.
 #[derive(Default)]
 struct Sums {
-    /// How often each has come again.
+    /// The number of times that each line has been repeated.
     repeats: HashMap<Line, u64>,
-    /// How many different ones each user has at each address.
+    /// The number of distinct lines per user and address.
     by_caller: HashMap<(String, Option<IpAddr>), usize>,
 }
 
 impl Line {
-    /// The line for a connection that was rejected.
+    /// Creates the line for a rejected connection.
     fn of_connection(address: IpAddr, why: &str) -> Line {
         Line { address: Some(address), what: cut(why), outcome: "REFUSED".into(), ..Line::default() }
     }
@@ -118,24 +121,25 @@ impl Line {
 pub struct Audit {
     node: String,
     is_strict: bool,
-    /// Not set: lines go to the node's own log.
+    /// The pipe to the supervisor. If it is not set, lines go to the node's regular log.
     pub(crate) pipe: OnceLock<OwnedFd>,
-    /// Why the file is not written, as the supervisor has last said.
+    /// The reason why the file cannot be written, as last reported by the supervisor.
     pub(crate) problem: Mutex<Option<String>>,
-    /// Lines that found no room.
+    /// The number of lines dropped because the pipe was full.
     pub(crate) lost: AtomicU64,
     sums: Mutex<Sums>,
 }
 
-/// What one line of a request is about.
+/// The subject of one of a request's audit lines.
 pub(crate) struct Subject {
     pub(crate) event: Event,
     pub(crate) what: String,
-    /// `None`: it has the outcome of the whole request.
+    /// The transaction operation that determines the outcome, or `None` to use the outcome of the whole request.
     pub(crate) operation: Option<Operation>,
 }
 
-/// ACCESS-6: the outcome of an operation that has changed nothing, although its transaction has succeeded. `None`: it is `OK`.
+/// Returns the audit outcome of an operation that had no effect although its transaction was applied, or `None` if the
+/// outcome is `OK` (ACCESS-6).
 fn without_effect(operation: Operation, done: &TxnResult) -> Option<&'static str> {
     match done.results.get(operation.index) {
         _ if operation.is_success_branch != done.succeeded => Some("NOT_RUN"),
@@ -149,13 +153,13 @@ fn without_effect(operation: Operation, done: &TxnResult) -> Option<&'static str
     }
 }
 
-/// A request under way. Its lines are written when this is dropped, also when the client has gone.
+/// The audit entry of an in-flight request. Its lines are written on drop, even if the client has disconnected.
 pub(crate) struct Entry<'a> {
     audit: &'a Audit,
     line: Line,
-    /// Each with its own outcome, if that differs from the request's.
+    /// The subjects, each with its own outcome if that differs from the request's.
     subjects: Vec<(Subject, Option<&'static str>)>,
-    /// What an operator's request does becomes known only while it is served.
+    /// The details of an administrative request, which become known only while it is served.
     act: Option<Arc<Act>>,
 }
 
@@ -174,7 +178,7 @@ impl Entry<'_> {
         }
     }
 
-    /// Sets the outcome of an act.
+    /// Sets the outcome of an administrative action.
     pub(crate) fn end_act(&mut self, outcome: &str) {
         self.line.outcome = outcome.into();
     }
@@ -216,7 +220,7 @@ impl Audit {
             line.what = what;
             let part = (count > 1).then(|| format!("{number}/{count}"));
             let stamped = Stamped { time: &time, node: &self.node, line: &line, part, repeats };
-            let text = serde_json::to_string(&stamped).expect("it has strings and numbers");
+            let text = serde_json::to_string(&stamped).expect("an audit line contains only strings and numbers");
             match self.pipe.get() {
                 None => tracing::info!(target: "audit", "{text}"),
                 Some(pipe) if nix::unistd::write(pipe, (text + "\n").as_bytes()).is_ok() => {}
@@ -225,7 +229,7 @@ impl Audit {
         }
     }
 
-    /// Writes a line, or only counts it if an equal one was written lately.
+    /// Writes a line, or only counts it if an identical line was written in the current interval.
     fn sum(&self, mut line: Line) {
         let Sums { repeats, by_caller } = &mut *self.sums.lock();
         if !repeats.contains_key(&line) {
@@ -235,7 +239,7 @@ impl Audit {
                     return self.write(&line, None);
                 }
             } else if is_full {
-                let what = "of many other callers".into();
+                let what = "rejections of many other callers".into();
                 line = Line { event: line.event, outcome: line.outcome, what, ..Line::default() };
             } else {
                 let count = by_caller.entry((line.user.clone(), line.address)).or_default();
@@ -254,7 +258,7 @@ impl Audit {
         }
     }
 
-    /// Writes how often lines have come again.
+    /// Writes the repeat counts and starts a new aggregation interval.
     pub(crate) fn write_sums(&self) {
         for (line, repeats) in std::mem::take(&mut *self.sums.lock()).repeats {
             if repeats > 0 {
@@ -276,20 +280,20 @@ impl Audit {
         self.sum(Line { event: Event::Peer, ..Line::of_connection(address, why) });
     }
 
-    /// Why a further line may not get into the file; `None`: it will.
+    /// Returns the reason why the next line may not reach the file, or `None` if the log is healthy.
     pub(crate) fn trouble(&self) -> Option<String> {
         let (pipe, mut unread) = (self.pipe.get()?, 0);
-        // SAFETY: the call writes one number.
+        // SAFETY: FIONREAD writes a single `i32`, and `unread` is valid for that write.
         let _ = unsafe { unread_bytes(pipe.as_raw_fd(), &raw mut unread) };
-        // The other half is for requests that are under way.
+        // The other half of the pipe is reserved for in-flight requests.
         let is_full = fcntl(pipe, FcntlArg::F_GETPIPE_SZ).is_ok_and(|bytes| unread > bytes / 2);
-        self.problem.lock().clone().or_else(|| is_full.then(|| "its disk does not keep up".into()))
+        self.problem.lock().clone().or_else(|| is_full.then(|| "the audit log's disk is too slow".into()))
     }
 
-    /// Begins the lines of a request, one for each subject. `None`: there is none.
+    /// Starts the audit entry of a request, with one line per subject. Returns `None` if there are no subjects.
     ///
     /// # Errors
-    /// They could not be written, and `audit.strict` is set.
+    /// Returns NOT_READY if `audit.strict` is set and the log cannot be written.
     pub(crate) fn begin(
         &self,
         who: &Who,
@@ -308,7 +312,7 @@ impl Audit {
                 ErrorCode::NotReady,
                 format!("this node cannot write its audit log, and audit.strict is set: {why}"),
             );
-            return Err(error.with_remedy("Ask another node. Nothing was done."));
+            return Err(error.with_remedy("The request was not executed. Retry on another node."));
         }
         let line = Line { outcome: ErrorCode::OutcomeUnknown.as_str().into(), ..Line::of(who, user, call) };
         let subjects = subjects.into_iter().map(|subject| (subject, None)).collect();

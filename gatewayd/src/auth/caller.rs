@@ -1,4 +1,5 @@
-//! Who asks: a connection, and what a request brings. Neither holds rights, which may change while an answer lasts.
+//! Identifies a caller by its connection and the credentials of its request. Neither stores permissions, because those
+//! may change while a response is in progress.
 
 use super::password::Password;
 use crate::text::hex;
@@ -13,44 +14,44 @@ use std::fmt;
 use std::net::IpAddr;
 use std::sync::{Arc, LazyLock, OnceLock};
 
-/// What each token begins with, so that scanners find one that has leaked.
+/// The prefix of every token, which lets secret scanners detect leaked tokens.
 pub(crate) const TOKEN_PREFIX: &str = "maree_";
 
-/// How a client is connected.
+/// The transport over which a client is connected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Transport {
-    /// TCP.
+    /// Plaintext TCP.
     Plain,
     /// TLS.
     Tls,
     /// TLS with the certificate of a node of this cluster.
     Node,
-    /// `admin.sock`
+    /// The local admin socket, `admin.sock`.
     Socket,
-    /// Not at all: it is this node, which ends leases, for example.
+    /// No connection: this node issued the request itself, for example to expire leases.
     Itself,
 }
 
-/// What is known of a connection.
+/// The properties of a client connection.
 pub struct Client {
     pub(crate) transport: Transport,
     pub(crate) address: Option<IpAddr>,
-    /// Whether it comes from this machine.
+    /// Whether the connection comes from this machine.
     pub(crate) is_local: bool,
-    /// It is verified.
+    /// The verified client certificate.
     pub(crate) certificate: Option<Certificate>,
-    /// Of the process at the socket.
+    /// The user id of the process connected to the admin socket.
     pub(crate) uid: Option<u32>,
     pub(crate) plain: OnceLock<PlainConnection>,
 }
 
 impl Client {
-    /// One of this machine, without an address.
+    /// Creates a local client without an address.
     pub fn local(transport: Transport) -> Client {
         Client { transport, address: None, is_local: true, certificate: None, uid: None, plain: OnceLock::new() }
     }
 
-    /// Counts the connection if it has no TLS. To be called for each request but a health check.
+    /// Counts the connection if it is plaintext. Call this for every request except health checks.
     pub(crate) fn count_if_plain(&self, plain: &Arc<Plain>) {
         if let (Transport::Plain, Some(address)) = (self.transport, self.address) {
             self.plain.get_or_init(|| plain.open(PlainKind::Client, address));
@@ -64,17 +65,17 @@ pub(super) enum Secret {
     Malformed,
 }
 
-/// The header `authorization`, not verified yet.
+/// A parsed but unverified `authorization` header.
 pub struct Credential(pub(super) Secret);
 
-/// SEC-13: without the secret.
+/// Omits the secret (SEC-13).
 impl fmt::Debug for Credential {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         out.write_str("Credential")
     }
 }
 
-/// The same header of one connection.
+/// Compares by identity: credentials are equal only if they are the same header of one connection.
 impl PartialEq for Credential {
     fn eq(&self, other: &Credential) -> bool {
         std::ptr::eq(self, other)
@@ -83,7 +84,7 @@ impl PartialEq for Credential {
 
 impl Eq for Credential {}
 
-/// How a token is kept. It has 256 random bits, so that one hash is enough.
+/// Hashes a token for storage. A single hash is sufficient because a token has 256 random bits.
 pub(crate) fn token_hash(token: &str) -> String {
     hex(&sha256(&[token.as_bytes()]))
 }
@@ -101,7 +102,7 @@ fn parse(header: &[u8]) -> Option<Secret> {
 }
 
 impl Credential {
-    /// Reads the header's value. One that is malformed is refused only where credentials count.
+    /// Parses the header value. A malformed value is rejected later, and only where credentials are checked.
     pub fn parse(header: &[u8]) -> Credential {
         Credential(parse(header).unwrap_or(Secret::Malformed))
     }
@@ -117,7 +118,7 @@ impl Credential {
     }
 }
 
-/// What becomes known of an operator's request while it is served.
+/// The audit details of an administrative request, filled in while the request is served.
 #[derive(Default)]
 pub(crate) struct Act {
     pub(crate) user: OnceLock<String>,
@@ -133,18 +134,18 @@ pub struct Who {
 }
 
 impl Who {
-    /// The caller of a request over this connection.
+    /// Creates the caller of a request on the given connection.
     pub fn new(client: Arc<Client>, credential: Option<Arc<Credential>>) -> Who {
         Who { client, credential, act: None }
     }
 
-    /// This node, for what it does by itself.
+    /// Returns the caller for requests that this node issues itself.
     pub fn itself() -> &'static Who {
         static ITSELF: LazyLock<Who> = LazyLock::new(|| Who::new(Arc::new(Client::local(Transport::Itself)), None));
         &ITSELF
     }
 
-    /// The user that a password is said to be of.
+    /// Returns the unverified user name that was sent with a password.
     pub(crate) fn claimed(&self) -> Option<&str> {
         match &self.credential.as_ref()?.0 {
             Secret::Password(password) => Some(&password.user),
@@ -152,7 +153,7 @@ impl Who {
         }
     }
 
-    /// What the caller has shown, without its secret.
+    /// Describes the credentials that the caller presented, without the secret.
     pub(crate) fn by(&self) -> String {
         match (self.client.uid, self.credential.as_deref(), &self.client.certificate) {
             (Some(uid), ..) => format!("socket, uid {uid}"),
@@ -168,7 +169,8 @@ impl Who {
         }
     }
 
-    /// Tells the audit log what an operator's request is about. Returns who asks, for people.
+    /// Records the action of an administrative request for the audit log. Returns a human-readable description of the
+    /// caller.
     pub(crate) fn does(&self, what: impl fmt::Display) -> String {
         let Some(act) = &self.act else {
             return String::new();

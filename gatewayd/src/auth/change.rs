@@ -1,4 +1,4 @@
-//! The policy after a change: a pure function.
+//! Applies a change to the auth policy, as a pure function.
 
 use super::Policy;
 use super::password::salt_of;
@@ -9,16 +9,16 @@ use mareedb_config::bounds::USER_BYTES_MAX;
 use prost::Message;
 use std::collections::BTreeSet;
 
-/// Bytes of the largest policy: some 1,500 users with a password each. It is in each view of the cluster.
+/// Maximum size of the policy, enough for about 1,500 users with passwords. Every cluster view includes the policy.
 pub(super) const POLICY_BYTES_MAX: usize = 256 << 10;
 const PREFIX_BYTES_MAX: usize = 1024;
-/// Bytes of the record of one change, which is written in one transaction with the policy.
+/// Maximum size of a change's audit record, which is written in the same transaction as the policy.
 const RECORD_BYTES_MAX: usize = 192 << 10;
 
-/// What is drawn or hashed once for a change, however often that is tried.
+/// The secrets of a change, which are generated or hashed once and reused across retries.
 #[derive(Default)]
 pub struct Secrets {
-    /// Of the change's password; empty: the user is to have none.
+    /// The hash of the new password. An empty string removes the user's password.
     pub(crate) password_hash: Option<String>,
     pub(crate) token: v1::Token,
 }
@@ -33,13 +33,13 @@ pub(super) fn is_token_id(text: &str) -> bool {
 
 fn not_found(kind: &str, name: &str) -> ApiError {
     let list = if kind == "role" { "role" } else { "user" };
-    ApiError::new(ErrorCode::NotFound, format!("there is no {kind} '{}'", bounded(name)))
-        .with_remedy(format!("maree-db-cli {list} list shows those that there are."))
+    ApiError::new(ErrorCode::NotFound, format!("{kind} '{}' does not exist", bounded(name)))
+        .with_remedy(format!("To see which ones exist, run: maree-db-cli {list} list"))
 }
 
 fn exists(kind: &str, name: &str) -> ApiError {
-    ApiError::new(ErrorCode::PreconditionFailed, format!("there is a {kind} '{name}' already"))
-        .with_remedy(format!("maree-db-cli {kind} grant adds rights to it."))
+    ApiError::new(ErrorCode::PreconditionFailed, format!("{kind} '{name}' already exists"))
+        .with_remedy(format!("To add permissions to it, use: maree-db-cli {kind} grant"))
 }
 
 fn lists(rights: &mut v1::Rights) -> [(&'static str, &mut Vec<String>); 4] {
@@ -51,7 +51,7 @@ fn lists(rights: &mut v1::Rights) -> [(&'static str, &mut Vec<String>); 4] {
     ]
 }
 
-/// Rights for people, as the command line takes them.
+/// Formats permissions with the names that the command line uses.
 fn show(rights: Option<&v1::Rights>) -> String {
     let mut rights = rights.cloned().unwrap_or_default();
     let all = lists(&mut rights)
@@ -60,7 +60,7 @@ fn show(rights: Option<&v1::Rights>) -> String {
     Some(all.collect::<Vec<_>>().join(", ")).filter(|text| !text.is_empty()).unwrap_or("nothing".into())
 }
 
-/// Adds and takes away rights. Returns that for people.
+/// Grants and revokes permissions. Returns a human-readable description of the change.
 fn edit(
     own: &mut Option<v1::Rights>,
     grant: Option<&v1::Rights>,
@@ -69,11 +69,11 @@ fn edit(
     let [mut more, mut less] = [grant, revoke].map(|rights| rights.cloned().unwrap_or_default());
     let changes = lists(&mut more).into_iter().zip(lists(&mut less));
     for ((kind, own), ((_, more), (_, less))) in lists(own.get_or_insert_default()).into_iter().zip(changes) {
-        // Who misspells it would think that the right is gone.
+        // Ignoring a misspelled name would make the operator believe that the permission was revoked.
         if let Some(one) = less.iter().find(|one| !own.contains(one)) {
-            let what = format!("{kind} '{}' was not granted by that very name; nothing was changed", bounded(one));
+            let what = format!("cannot revoke {kind} '{}': it was not granted under this exact name; nothing was changed", bounded(one));
             return Err(ApiError::new(ErrorCode::NotFound, what)
-                .with_remedy("maree-db-cli user list and role list show what was."));
+                .with_remedy("Check the granted permissions with maree-db-cli user list or maree-db-cli role list."));
         }
         own.retain(|one| !less.contains(one));
         own.append(more);
@@ -117,15 +117,15 @@ fn remove_role(policy: &mut v1::Policy, name: &str) -> Result<String, ApiError> 
     if let Some((user, _)) =
         holders.find(|(_, rights)| rights.as_ref().is_some_and(|it| it.roles.iter().any(|role| role == name)))
     {
-        let error = ApiError::new(ErrorCode::PreconditionFailed, format!("{user} has the role {name}"));
-        return Err(error.with_remedy("Take it away first: maree-db-cli user revoke, or auth close without it."));
+        let error = ApiError::new(ErrorCode::PreconditionFailed, format!("role {name} is still granted to {user}"));
+        return Err(error.with_remedy("Revoke it first with maree-db-cli user revoke. For anonymous, run maree-db-cli auth close without the role."));
     }
     remove(&mut policy.roles, |role| role.name == name)
         .then(|| format!("remove the role {name}"))
         .ok_or_else(|| not_found("role", name))
 }
 
-/// Describes an import with the rights of each user and role that it adds or changes.
+/// Describes an import, including the permissions of each user and role that it adds or changes.
 fn describe_import(before: &v1::Policy, after: &v1::Policy) -> String {
     let summary =
         format!("import {} users and {} roles; the mode is {}", after.users.len(), after.roles.len(), after.mode);
@@ -138,14 +138,14 @@ fn describe_import(before: &v1::Policy, after: &v1::Policy) -> String {
     let details: Vec<String> =
         changed.map(|(name, rights)| format!("; {name} has {}", show(rights.as_ref()))).collect();
     let whole = summary.clone() + &details.concat();
-    // An import cannot be made in parts, and a restore depends on it.
+    // Shorten the record instead of failing, because an import cannot be split and restores depend on it.
     if whole.len() > RECORD_BYTES_MAX {
         return format!("{summary}; it changes too many rights to list them: see maree-db-cli auth export");
     }
     whole
 }
 
-/// Makes the change that is set. Returns what each that is set does, for people.
+/// Applies each field that is set in `change`, and returns a human-readable description of each.
 fn make(policy: &mut v1::Policy, change: &v1::AuthChange, secrets: &Secrets) -> Result<Vec<String>, ApiError> {
     let mut done = Vec::new();
     if let Some(new) = &change.add_user {
@@ -180,7 +180,7 @@ fn make(policy: &mut v1::Policy, change: &v1::AuthChange, secrets: &Secrets) -> 
         done.push(format!("add the token {} of {}", secrets.token.id, new.user));
     }
     if let Some(id) = &change.remove_token {
-        // It may be a whole token, which no message is to show.
+        // The caller may have passed the whole token, which must not appear in any message.
         let id = id.split('_').nth(1).unwrap_or(id);
         let user = policy
             .users
@@ -202,8 +202,8 @@ fn make(policy: &mut v1::Policy, change: &v1::AuthChange, secrets: &Secrets) -> 
     }
     if let Some(fingerprint) = &change.allow_certificate {
         if !remove(&mut policy.refused_certificates, |one| one == fingerprint) {
-            return Err(ApiError::new(ErrorCode::NotFound, "that certificate is not refused")
-                .with_remedy("maree-db-cli auth show lists those that are."));
+            return Err(ApiError::new(ErrorCode::NotFound, "the certificate is not on the deny list")
+                .with_remedy("To list the denied certificates, run: maree-db-cli auth show"));
         }
         done.push(format!("allow the certificate {fingerprint}"));
     }
@@ -219,11 +219,11 @@ fn check_names<'a>(kind: &str, names: impl Iterator<Item = &'a String>) -> Resul
     for name in names {
         let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.@".contains(&byte);
         if !(1..=USER_BYTES_MAX).contains(&name.len()) || !name.bytes().all(is_allowed) || name == "anonymous" {
-            let wanted = format!("1 to {USER_BYTES_MAX} letters, digits and - _ . @ are wanted, and not 'anonymous'");
-            return Err(ApiError::bad_request(format!("'{}' is no name of a {kind}: {wanted}", bounded(name))));
+            let wanted = format!("it must consist of 1 to {USER_BYTES_MAX} letters, digits or the characters - _ . @ and must not be 'anonymous'");
+            return Err(ApiError::bad_request(format!("invalid {kind} name '{}': {wanted}", bounded(name))));
         }
         if !seen.insert(name) {
-            return Err(ApiError::bad_request(format!("the {kind} {name} stands there twice")));
+            return Err(ApiError::bad_request(format!("{kind} {name} is listed more than once")));
         }
     }
     Ok(())
@@ -235,35 +235,35 @@ fn check_rights(policy: &v1::Policy, rights: &v1::Rights) -> Result<(), ApiError
     }
     if let Some(power) = rights.powers.iter().find(|name| name.parse::<Power>().is_err()) {
         return Err(ApiError::bad_request(format!(
-            "'{}' is no power: monitor, operator, proofs, backup or admin",
+            "unknown privilege '{}': expected monitor, operator, proofs, backup or admin",
             bounded(power)
         )));
     }
     if rights.read.iter().chain(&rights.write).any(|prefix| prefix.len() > PREFIX_BYTES_MAX) {
-        return Err(ApiError::bad_request(format!("a prefix has more than {PREFIX_BYTES_MAX} bytes")));
+        return Err(ApiError::bad_request(format!("a prefix exceeds the limit of {PREFIX_BYTES_MAX} bytes")));
     }
     Ok(())
 }
 
-/// Checks all of a policy, whichever change has led to it.
+/// Validates the whole policy, regardless of which change produced it.
 fn check(policy: &v1::Policy) -> Result<(), ApiError> {
     let require = |holds: bool, otherwise: &str| {
         if holds { Ok(()) } else { Err(ApiError::bad_request(otherwise)) }
     };
     require(
         policy.encoded_len() <= POLICY_BYTES_MAX,
-        &format!("users, roles and tokens would take more than {POLICY_BYTES_MAX} bytes: remove some"),
+        &format!("users, roles and tokens would exceed the limit of {POLICY_BYTES_MAX} bytes; remove unused ones first"),
     )?;
-    require(policy.mode.parse::<AuthMode>().is_ok(), "the mode is none of off, on and closed")?;
+    require(policy.mode.parse::<AuthMode>().is_ok(), "invalid auth mode: expected off, on or closed")?;
     check_names("user", policy.users.iter().map(|user| &user.name))?;
     check_names("role", policy.roles.iter().map(|role| &role.name))?;
     let of_roles = policy.roles.iter().filter_map(|role| role.rights.as_ref());
-    require(of_roles.clone().all(|rights| rights.roles.is_empty()), "a role has no roles")?;
+    require(of_roles.clone().all(|rights| rights.roles.is_empty()), "a role cannot contain other roles")?;
     let of_users = policy.users.iter().filter_map(|user| user.rights.as_ref());
     of_roles.chain(of_users).chain(&policy.anonymous).try_for_each(|rights| check_rights(policy, rights))?;
     // ACCESS-3
     let is_open = Policy::decode(policy.encode_to_vec().into()).has_anonymous_admin();
-    require(!is_open, "anonymous cannot have the power admin, by a role neither")?;
+    require(!is_open, "anonymous clients cannot have the admin privilege, either directly or through a role")?;
     let mut ids = BTreeSet::new();
     for user in &policy.users {
         let has_hash = user.password_hash.is_empty() || salt_of(&user.password_hash).is_some();
@@ -271,19 +271,19 @@ fn check(policy: &v1::Policy) -> Result<(), ApiError> {
             user.tokens.iter().all(|token| is_token_id(&token.id) && is_hex(&token.hash, 64) && ids.insert(&token.id));
         require(
             has_hash && has_tokens,
-            &format!("a hash of {} is not as maree-db-cli auth export writes it", user.name),
+            &format!("user {} has an invalid password hash or token; use the output of maree-db-cli auth export", user.name),
         )?;
     }
     require(
         policy.refused_certificates.iter().all(|it| is_hex(it, 64)),
-        "a certificate is named by its SHA-256: 64 digits and letters a to f",
+        "invalid certificate fingerprint: expected a SHA-256 hash of 64 lowercase hexadecimal digits",
     )
 }
 
-/// The policy after a change, still with its number, and what the change does, for people.
+/// Applies a change. Returns the new policy, whose number is not yet incremented, and a human-readable description.
 ///
 /// # Errors
-/// It is not exactly one change, or the policy would not hold.
+/// Returns an error if the request does not contain exactly one change, or if the resulting policy is invalid.
 pub fn apply(
     before: &v1::Policy,
     change: &v1::AuthChange,
@@ -291,16 +291,16 @@ pub fn apply(
 ) -> Result<(v1::Policy, String), ApiError> {
     let mut policy = before.clone();
     let Ok([what]) = <[String; 1]>::try_from(make(&mut policy, change, secrets)?) else {
-        return Err(ApiError::bad_request("a request makes exactly one change"));
+        return Err(ApiError::bad_request("a request must contain exactly one change"));
     };
     policy.users.sort_by(|one, other| one.name.cmp(&other.name));
     policy.roles.sort_by(|one, other| one.name.cmp(&other.name));
     policy.refused_certificates.sort_unstable();
     policy.refused_certificates.dedup();
     check(&policy)?;
-    // ACCESS-6: no right is granted that the record does not name.
+    // ACCESS-6: the audit record must list every permission that is granted.
     if what.len() > RECORD_BYTES_MAX {
-        let why = format!("the change names too many rights: its record would have more than {RECORD_BYTES_MAX} bytes");
+        let why = format!("the change lists too many permissions: its audit record would exceed {RECORD_BYTES_MAX} bytes");
         return Err(ApiError::bad_request(why).with_remedy("Grant or revoke them in several requests."));
     }
     Ok((policy, what))

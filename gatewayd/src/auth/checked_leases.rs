@@ -6,25 +6,25 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-/// Writes that were allowed under the previous policy may reach this node's replica for this long.
+/// The time during which writes allowed under the previous policy may still reach this node's replica.
 const SETTLING: Duration = Duration::from_secs(10);
-/// Leases of which each result is remembered. All with that result are forgotten when there are more.
+/// Maximum number of leases in each of the allowed and denied sets. A full set is cleared.
 const REMEMBERED_MAX: usize = 200_000;
 
-/// The results of the checks on this node.
+/// This node's cache of lease permission checks.
 #[derive(Default)]
 pub(crate) struct CheckedLeases(Mutex<Checks>);
 
 #[derive(Default)]
 struct Checks {
     policy_version: u64,
-    /// When the checks are repeated once, because the policy was new; `None`: they were.
+    /// The time at which to repeat the checks once after a policy change, or `None` if that has been done.
     repeat_at: Option<Instant>,
-    /// The leases that have passed under this policy, with their owners.
+    /// The leases that passed the check under the current policy, with their owners.
     allowed: HashMap<u64, String>,
-    /// These stay denied until a check passes, also under a new policy.
+    /// The leases that failed the check. They stay denied until a check passes, even across policy changes.
     denied: HashSet<u64>,
-    /// The sender is dropped when the check ends.
+    /// The checks in progress. A sender is dropped when its check finishes.
     running: HashMap<u64, watch::Sender<()>>,
 }
 
@@ -45,14 +45,14 @@ impl CheckedLeases {
         self.0.lock().denied.contains(&lease)
     }
 
-    /// Returns a receiver that closes when the check of a lease ends, and whether the caller has to run that check.
+    /// Returns a receiver that closes when the lease's check finishes, and whether the caller must run that check.
     pub(crate) fn join(&self, lease: u64) -> (watch::Receiver<()>, bool) {
         let running = &mut self.0.lock().running;
         let is_first = !running.contains_key(&lease);
         (running.entry(lease).or_default().subscribe(), is_first)
     }
 
-    /// Ends a check. `has_passed` is `None` if the keys could not be read.
+    /// Records the result of a check. `has_passed` is `None` if the keys could not be read.
     pub(crate) fn finish(&self, policy_version: u64, lease: u64, owner: &str, has_passed: Option<bool>) {
         let mut checks = self.0.lock();
         match has_passed {
@@ -83,7 +83,7 @@ mod tests {
         let ((end, is_first), (_, is_first_again)) = (leases.join(7), leases.join(7));
         assert!(is_first && !is_first_again && end.has_changed().is_ok());
         leases.finish(1, 7, "anna", Some(false));
-        assert!(end.has_changed().is_err(), "the check has ended");
+        assert!(end.has_changed().is_err(), "the check should have finished");
 
         assert!(!leases.is_allowed(2, 7, "anna"));
         for (policy_version, has_passed) in [(2, None), (1, Some(true))] {

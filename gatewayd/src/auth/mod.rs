@@ -1,7 +1,8 @@
-//! Who may do what (docs/users.md). Rights are checked where the client asks, by the policy as this node knows it then.
+//! Authentication and authorization (docs/users.md). The node that receives a request checks it against the policy that
+//! it knows at that time.
 //!
-//! Each way to keys takes a [`Who`], so that the compiler finds one that forgets it. The check is made on the transaction or query that is
-//! carried out (`router::Authorized`), and not on the request that it came from.
+//! Every code path to keys takes a [`Caller`], so the compiler catches one that omits it. The check applies to the
+//! transaction or query that is executed (`router::Authorized`), not to the request from which that was derived.
 
 mod anonymous;
 pub(crate) mod audit;
@@ -32,16 +33,16 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-/// For so long a member goes by a policy that the leader has confirmed.
+/// The time for which a member relies on a policy after the leader has confirmed it.
 const CONFIRMED_FOR: Duration = Duration::from_secs(3);
 
 #[derive(Default)]
 struct Known {
-    /// `None`: nothing is read yet.
+    /// The current policy, or `None` if it has not been read yet.
     policy: Option<Arc<Policy>>,
-    /// When no newer one was in force; `None`: that is not known since this process started.
+    /// The last time at which the policy was known to be current, or `None` if it has not been confirmed since startup.
     confirmed_at: Option<Instant>,
-    /// Whether other members can change it.
+    /// Whether other members can change the policy.
     may_change_elsewhere: bool,
 }
 
@@ -51,7 +52,7 @@ impl Known {
     }
 }
 
-/// The policy in force, and what is remembered of callers.
+/// The current auth policy and the cached state of callers.
 #[derive(Default)]
 pub struct Access {
     known: watch::Sender<Known>,
@@ -61,12 +62,15 @@ pub struct Access {
     pub(crate) marker: OnceLock<Marker>,
     pub(crate) passwords: Arc<password::Passwords>,
     pub(crate) anonymous: anonymous::Callers,
-    /// Requests that were refused for their credentials, and for their rights.
+    /// The numbers of requests that failed authentication (index 0) and authorization (index 1).
     pub(crate) refusals: [AtomicU64; 2],
 }
 
 impl Access {
-    /// ACCESS-2: what needs a quorum is not judged by the rights that this node had when it went down, or was cut off.
+    /// Returns the policy if it is known with the given consistency.
+    ///
+    /// ACCESS-2: a request that needs a quorum is never checked against a stale policy from before this node went down
+    /// or was isolated.
     pub(crate) fn policy(&self, fresh: Fresh) -> Option<Arc<Policy>> {
         let known = self.known.borrow();
         match fresh {
@@ -75,26 +79,26 @@ impl Access {
         }
     }
 
-    /// A number that grows whenever this node takes a new policy. A check holds only while it stays the same.
+    /// Returns a counter that increases with each new policy. A permission check is valid only while it is unchanged.
     pub(crate) fn version(&self) -> u64 {
         self.version.load(Ordering::Acquire)
     }
 
-    /// Completes when [`Access::policy`] gives one.
+    /// Waits until [`Access::policy`] returns a policy.
     pub(crate) async fn known(&self, fresh: Fresh) {
         let is_known = |known: &Known| {
             if fresh == Fresh::Local { known.policy.is_some() } else { known.is_confirmed() }
         };
-        // The sender lives in `self`.
+        // This cannot fail, because `self` owns the sender.
         let _ = self.known.subscribe().wait_for(is_known).await;
     }
 
-    /// No newer policy was in force at this time.
+    /// Records that the policy was still current at the given time.
     pub fn confirm(&self, at: Instant) {
         self.known.send_modify(|known| known.confirmed_at = known.confirmed_at.max(Some(at)));
     }
 
-    /// Whether the leader has to confirm the policy again and again.
+    /// Whether other members can change the policy, in which case the leader must confirm it periodically.
     pub(crate) fn may_change_elsewhere(&self) -> bool {
         self.known.borrow().may_change_elsewhere
     }
@@ -102,7 +106,7 @@ impl Access {
     pub(crate) fn set_may_change_elsewhere(&self, may: bool) {
         self.known.send_if_modified(|known| {
             if may && !known.may_change_elsewhere {
-                // It has not until now.
+                // No other member could change the policy until now, so it is still current.
                 known.confirmed_at = known.confirmed_at.map(|_| Instant::now());
             }
             std::mem::replace(&mut known.may_change_elsewhere, may) != may
@@ -123,7 +127,7 @@ impl Access {
         self.changed.subscribe()
     }
 
-    /// The user whom a header names.
+    /// Verifies a credential and returns the permissions of its user.
     pub(crate) async fn user_of<'p>(
         &self,
         who: &Who,
@@ -131,15 +135,15 @@ impl Access {
         policy: &'p Policy,
     ) -> Result<&'p Arc<Grant>, ApiError> {
         if who.client.transport == Transport::Plain && !who.client.is_local {
-            let why = "credentials are taken without TLS only from the node's own machine; these may have been read on their way";
-            return Err(unauthenticated(why).with_remedy("Use TLS, and replace them."));
+            let why = "credentials without TLS are accepted only from the node's own machine; these credentials may have been intercepted";
+            return Err(unauthenticated(why).with_remedy("Connect with TLS, and rotate the credentials."));
         }
         match &credential.0 {
             Secret::Malformed => Err(unauthenticated(
-                "the header authorization is neither 'Bearer maree_...' nor 'Basic ...', or stands there twice",
+                "invalid authorization header: expected a single header of the form 'Bearer maree_...' or 'Basic ...'",
             )),
             Secret::Token { id, hash } => match policy.token(id).filter(|(token, _)| token.hash == *hash) {
-                None => Err(unauthenticated("there is no such token")),
+                None => Err(unauthenticated("invalid token")),
                 Some((token, _)) if (1..=wall_ms()).contains(&token.expires_unix_ms) => {
                     Err(unauthenticated("the token has expired"))
                 }
@@ -151,7 +155,7 @@ impl Access {
                 let holds = Box::pin(self.passwords.verify(password, hash, who.client.address)).await?;
                 user.filter(|_| holds)
                     .map(|(_, grant)| grant)
-                    .ok_or_else(|| unauthenticated("the user or the password is wrong"))
+                    .ok_or_else(|| unauthenticated("invalid user name or password"))
             }
         }
     }
@@ -161,11 +165,11 @@ pub(crate) fn unauthenticated(why: impl Into<String>) -> ApiError {
     ApiError::new(ErrorCode::Unauthenticated, why)
 }
 
-/// What an answer has to show.
+/// The consistency that a read requires.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Fresh {
-    /// Every write that was acknowledged before the question.
+    /// The read reflects every write that was acknowledged before the request.
     Linearizable,
-    /// What this node has applied.
+    /// The read reflects the writes that this node has applied.
     Local,
 }

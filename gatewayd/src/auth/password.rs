@@ -1,4 +1,5 @@
-//! Passwords: hashed by Argon2id, one at a time and off the thread that serves. One that was right is known from then on.
+//! Hashes and verifies passwords with Argon2id, one at a time and off the serving thread. Verified passwords are
+//! cached.
 
 use crate::limits::rate::{RateLimit, network};
 use argon2::{Algorithm, Argon2, Params, Version};
@@ -20,33 +21,35 @@ use std::time::Duration;
 use tokio::sync::Semaphore;
 
 pub(crate) const PASSWORD_BYTES: RangeInclusive<usize> = 8..=1024;
-/// 19 MiB and two passes. No other parameters are taken: an imported hash is not to choose what a login costs.
+/// The hash prefix, which specifies 19 MiB and two passes. Other parameters are rejected so that an imported hash
+/// cannot set the cost of a login.
 const FORMAT: &str = "$argon2id$v=19$m=19456,t=2,p=1$";
-/// Passwords that wait for their hash.
+/// Maximum number of passwords waiting to be hashed.
 const WAITING_MAX: usize = 32;
-/// Wrong passwords that are remembered. All are forgotten when there are more.
+/// Maximum number of cached wrong passwords. The cache is cleared when it is full.
 const WRONG_MAX: usize = 4_096;
 
 pub(crate) fn random<const N: usize>() -> [u8; N] {
     let mut bytes = [0; N];
-    SystemRandom::new().fill(&mut bytes).expect("the system has random bytes");
+    SystemRandom::new().fill(&mut bytes).expect("the system random number generator is available");
     bytes
 }
 
-/// An HMAC of user and password, under a key that ends with this process.
+/// An HMAC of the user name and password under a per-process key.
 type Tag = [u8; 32];
 
-/// A password as a request brings it. SEC-13: it has no `Debug`, and is dropped with its request. A watch needs it again when the same password is set anew.
+/// A password presented by a request. It does not implement `Debug` and is dropped with the request (SEC-13). The
+/// plaintext is retained because a watch must verify it again if the same password is set again.
 pub(super) struct Password {
     pub(super) user: String,
     tag: Tag,
     text: String,
-    /// Whether this request has shown it to be right, so that it is no guess.
+    /// Whether this request has already verified the password, in which case it does not count as a guess.
     was_right: AtomicBool,
 }
 
 impl Password {
-    /// `None`: no user can have it.
+    /// Returns `None` if the user name or the password is too long to be valid.
     pub(super) fn new(user: &str, text: &str) -> Option<Password> {
         static KEY: LazyLock<hmac::Key> = LazyLock::new(|| hmac::Key::new(hmac::HMAC_SHA256, &random::<32>()));
         if user.len() > USER_BYTES_MAX || text.len() > *PASSWORD_BYTES.end() {
@@ -63,15 +66,15 @@ impl Password {
 }
 
 fn hash(text: &str, salt: &[u8; 16]) -> String {
-    let params = Params::new(19_456, 2, 1, None).expect("they are valid");
+    let params = Params::new(19_456, 2, 1, None).expect("the Argon2 parameters are valid");
     let mut hash = [0; 32];
     let hashed =
         Argon2::new(Algorithm::Argon2id, Version::V0x13, params).hash_password_into(text.as_bytes(), salt, &mut hash);
-    // Memory is short. This equals no stored hash.
+    // Hashing fails if memory is exhausted. The placeholder matches no stored hash.
     hashed.map_or_else(|_| "failed".into(), |()| format!("{FORMAT}{}${}", BASE64.encode(salt), BASE64.encode(hash)))
 }
 
-/// `None`: it is no hash of ours.
+/// Returns the salt of a stored hash, or `None` if the hash is not in the supported format.
 pub(super) fn salt_of(stored: &str) -> Option<[u8; 16]> {
     let (salt, hash) = stored.strip_prefix(FORMAT)?.split_once('$')?;
     BASE64.decode(salt).ok().filter(|_| hash.len() == 43)?.try_into().ok()
@@ -79,21 +82,22 @@ pub(super) fn salt_of(stored: &str) -> Option<[u8; 16]> {
 
 fn overloaded(why: &str) -> ApiError {
     ApiError::new(ErrorCode::Overloaded, why)
-        .with_remedy("Try again in a second. Tokens and certificates have no such limit.")
+        .with_remedy("Retry in a second. Tokens and certificates are not subject to this limit.")
 }
 
-/// A password that is being hashed, with the hash that it is compared to.
+/// The verifications in progress, keyed by password tag and stored hash.
 type Checks = HashMap<(Tag, String), Shared<BoxFuture<'static, bool>>>;
 
 pub(crate) struct Passwords {
-    /// By user: the stored hash, and the password that has given it.
+    /// Each user's stored hash and the tag of the password that matched it.
     right: Mutex<HashMap<String, (String, Tag)>>,
-    /// Passwords that do not have a stored hash. A client that repeats one makes no new guess.
+    /// The passwords known not to match a stored hash. Repeating one does not count as a new guess.
     wrong: Mutex<HashSet<(Tag, String)>>,
     checks: Mutex<Checks>,
-    /// SEC-9: one hash at a time, for changes too.
+    /// Allows one hash computation at a time, including those for password changes (SEC-9).
     turn: Arc<Semaphore>,
-    /// Wrong passwords. No user is locked: that would let anybody lock him out. Behind a proxy all have one address.
+    /// Rate-limits wrong passwords per address and user. Accounts are never locked, because anyone could then lock a
+    /// user out. The address alone is not enough, because clients behind a proxy share one.
     by_user: RateLimit<(Option<IpAddr>, String)>,
     by_address: RateLimit<Option<IpAddr>>,
 }
@@ -118,18 +122,18 @@ impl Passwords {
         hashed.await.ok().map(|(hash, _)| hash)
     }
 
-    /// The hash to store for a new password.
+    /// Hashes a new password for storage.
     pub(crate) async fn hash(&self, text: String) -> Result<String, ApiError> {
         let hash = self.in_turn(text, random()).await;
-        hash.filter(|hash| salt_of(hash).is_some()).ok_or_else(|| overloaded("there is no memory to hash the password"))
+        hash.filter(|hash| salt_of(hash).is_some()).ok_or_else(|| overloaded("not enough memory to hash the password"))
     }
 
-    /// Forgets the users that are gone.
+    /// Evicts the cached passwords of removed users.
     pub(super) fn retain(&self, is_user: impl Fn(&str) -> bool) {
         self.right.lock().retain(|user, _| is_user(user));
     }
 
-    /// Whether a password has this hash. An empty one, as of an unknown user, takes as long.
+    /// Checks a password against a stored hash. An empty hash, as used for an unknown user, takes the same time.
     pub(super) async fn verify(
         self: &Arc<Self>,
         password: &Password,
@@ -147,16 +151,16 @@ impl Passwords {
             return Ok(false);
         }
         let caller = (from.map(network), password.user.clone());
-        // Before a password that is known is let in: else that could be guessed without a limit.
+        // Apply the rate limit before accepting a cached password. Otherwise it could be guessed without limit.
         if !was_right && !self.by_user.wait(&caller).is_zero() {
-            return Err(overloaded("too many wrong passwords of this user have come from this address"));
+            return Err(overloaded("too many failed login attempts for this user from this address"));
         }
         let is_right = is_right || self.check(password.text.clone(), id, caller)?.await;
         password.was_right.store(is_right, Ordering::Relaxed);
         Ok(is_right)
     }
 
-    /// Begins to hash a password, unless that is under way for another request.
+    /// Starts verifying a password, or joins the verification that another request has started.
     fn check(
         self: &Arc<Self>,
         text: String,
@@ -169,7 +173,7 @@ impl Passwords {
         }
         self.by_user.charge(caller.clone());
         if checks.len() >= WAITING_MAX || !self.by_address.wait(&caller.0).is_zero() {
-            return Err(overloaded("too many passwords wait to be checked"));
+            return Err(overloaded("too many passwords are waiting to be verified"));
         }
         self.by_address.charge(caller.0);
         let (this, own) = (self.clone(), id.clone());

@@ -1,4 +1,4 @@
-//! What a caller may do, and what a request needs.
+//! The permissions that a caller has and those that a request requires.
 
 use bytes::Bytes;
 use mareedb_api::keys::after_prefix;
@@ -9,12 +9,12 @@ use mareedb_ipc::wire::lasting::forwarded::Query;
 use std::fmt;
 use std::sync::{Arc, LazyLock};
 
-/// Keys that a request names.
+/// A set of keys that a request accesses.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Keys<'a> {
     One(&'a [u8]),
     Prefix(&'a [u8]),
-    /// From a key on, up to but without another one. An empty end is that of all keys.
+    /// A half-open range. An empty end means the end of the key space.
     Range(&'a [u8], &'a [u8]),
 }
 
@@ -24,7 +24,7 @@ impl Keys<'_> {
         first
     }
 
-    /// Whether a key is one of them.
+    /// Whether the set contains `key`.
     pub(crate) fn contain(&self, key: &[u8]) -> bool {
         match *self {
             Keys::One(own) => key == own,
@@ -33,7 +33,7 @@ impl Keys<'_> {
         }
     }
 
-    /// Whether one of them may have a prefix.
+    /// Whether any key in the set can start with `prefix`.
     pub(crate) fn overlap(&self, prefix: &[u8]) -> bool {
         self.first().starts_with(prefix)
             || match *self {
@@ -46,7 +46,7 @@ impl Keys<'_> {
 
 impl fmt::Display for Keys<'_> {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        /// Bytes of a key that are shown.
+        /// Maximum number of key bytes to display.
         const SHOWN: usize = 200;
         let show = |key: &[u8]| {
             format!("'{}'{}", key[..key.len().min(SHOWN)].escape_ascii(), if key.len() > SHOWN { "..." } else { "" })
@@ -64,42 +64,42 @@ impl fmt::Display for Keys<'_> {
     }
 }
 
-/// What a request needs.
+/// The permission that a request requires.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Need<'a> {
-    /// Credentials that hold, if it has any.
+    /// No permission. Credentials must still be valid if they are present.
     Nothing,
-    /// Any right at all.
+    /// At least one permission of any kind.
     AnyRight,
-    /// The right to some key. Which ones, is checked when it is decoded.
+    /// Access to at least one key. The specific keys are checked after the request is decoded.
     AnyKey,
     Power(Power),
-    /// Any power at all.
+    /// At least one cluster privilege.
     AnyPower,
-    /// The power monitor, or the certificate of a member.
+    /// The monitor privilege or a member's certificate.
     Vitals,
     Read(Keys<'a>),
     Write(Keys<'a>),
-    /// Reads of ranges, each with its start and end.
+    /// Read access to each of these `(start, end)` ranges.
     Ranges(&'a [(Bytes, Bytes)]),
     Txn(&'a Txn),
 }
 
-/// The place of an operation in its transaction.
+/// The position of an operation in its transaction.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Operation {
-    /// Whether it is in the branch that runs when the comparisons hold.
+    /// Whether the operation is in the branch that runs when the comparisons succeed.
     pub(crate) is_success_branch: bool,
     pub(crate) index: usize,
     /// Whether the keys are written only later, by `on_expiry`.
     pub(crate) is_deferred: bool,
 }
 
-/// How a request uses some keys.
+/// A request's read or write of a set of keys.
 pub(crate) struct KeyUse<'a> {
     pub(crate) keys: Keys<'a>,
     pub(crate) writes: bool,
-    /// `None`: they belong to a comparison, or the request is not a transaction.
+    /// The operation that accesses the keys, or `None` for a comparison or a request that is not a transaction.
     pub(crate) operation: Option<Operation>,
 }
 
@@ -112,7 +112,9 @@ fn uses_of_branch(ops: &[Op], is_success_branch: bool) -> impl Iterator<Item = K
     })
 }
 
-/// SEC-1: the keys of an operation, each with whether they are written. There is no arm for the rest: a new operation has to say.
+/// Returns the keys that an operation accesses, and for each set whether it is written.
+///
+/// SEC-1: the match has no wildcard arm, so every new operation must declare its keys.
 fn keys_of(op: &Op) -> [Option<(Keys<'_>, bool)>; 2] {
     let (own, second) = match op {
         Op::Get { key } => ((Keys::One(key), false), None),
@@ -128,7 +130,7 @@ fn keys_of(op: &Op) -> [Option<(Keys<'_>, bool)>; 2] {
             ((Keys::Range(&take.start, &take.end), true), take.to.as_ref().map(|to| Keys::Prefix(&to.prefix)))
         }
         Op::Retain { prefix, .. } => ((Keys::Prefix(prefix), true), None),
-        // router::leases checks who may use a lease. Restores need a power.
+        // `router::leases` checks access to leases. Restores require a privilege.
         Op::Grant { .. }
         | Op::Renew { .. }
         | Op::Revoke { .. }
@@ -151,12 +153,12 @@ impl<'a> Need<'a> {
         }
     }
 
-    /// Whether it shows how the cluster is, and no more.
+    /// Whether the request only reads the status of the cluster.
     pub(crate) fn is_status(self) -> bool {
         matches!(self, Need::AnyRight | Need::AnyPower | Need::Vitals | Need::Power(Power::Monitor))
     }
 
-    /// All keys that it reads or writes, those of both branches and of comparisons included.
+    /// Returns all keys that the request reads or writes, including those in comparisons and in both branches.
     pub(crate) fn uses(self) -> impl Iterator<Item = KeyUse<'a>> {
         let (one, ranges, txn) = match self {
             Need::Read(keys) => (Some((keys, false)), &[][..], None),
@@ -175,7 +177,7 @@ impl<'a> Need<'a> {
     }
 }
 
-/// Prefixes in order, of which none begins with another one. Each has the end of its keys.
+/// Sorted prefixes, none of which starts with another. Each is paired with the exclusive end of its key range.
 #[derive(Default)]
 struct Prefixes(Vec<(String, Bytes)>);
 
@@ -187,7 +189,7 @@ impl Prefixes {
         Prefixes(all.into_iter().map(|prefix| (prefix.clone(), after_prefix(prefix.as_bytes()))).collect())
     }
 
-    /// SEC-2: whether one prefix has all of the keys, up to the end of a range.
+    /// Whether a single prefix covers all of `keys`, up to the end of a range (SEC-2).
     fn cover(&self, keys: Keys<'_>) -> bool {
         let before = self.0.partition_point(|(prefix, _)| prefix.as_bytes() <= keys.first());
         self.0[..before].last().is_some_and(|(prefix, beyond)| {
@@ -204,21 +206,21 @@ impl Prefixes {
     }
 }
 
-/// All rights of a caller.
+/// The effective permissions of a caller.
 #[derive(Default)]
 pub(crate) struct Grant {
-    /// Empty: the caller is no user.
+    /// The user name, or empty if the caller is not a user.
     pub(crate) user: String,
-    /// Whether the caller would lose them by `auth close`.
+    /// Whether `auth close` would remove these permissions, so the caller is counted as an anonymous client.
     pub(crate) is_counted: bool,
     powers: Vec<Power>,
-    /// Who may write may read: conditions and repeats tell what is there.
+    /// The readable prefixes. Write access implies read access, because conditions and retries reveal the stored data.
     read: Prefixes,
     write: Prefixes,
 }
 
 impl Grant {
-    /// The sum of some rights. Their roles are not looked up.
+    /// Creates the union of the given permissions. Roles are not resolved.
     pub(super) fn new(user: &str, all: &[&v1::Rights]) -> Grant {
         let named = |power: Power| all.iter().any(|rights| rights.powers.iter().any(|name| name == power.as_str()));
         let has = |power: &Power| match power {
@@ -240,7 +242,7 @@ impl Grant {
         }
     }
 
-    /// All keys, with these powers.
+    /// Creates a grant for all keys and the given privileges.
     pub(super) fn of_all_keys(powers: &[Power]) -> Grant {
         let rights = v1::Rights { write: vec![String::new()], ..v1::Rights::default() };
         Grant { powers: powers.to_vec(), ..Grant::new("", &[&rights]) }
@@ -251,7 +253,7 @@ impl Grant {
         EVERYTHING.clone()
     }
 
-    /// SEC-14: all powers, whatever the policy says, and no key.
+    /// Returns the admin socket's grant: all privileges, regardless of the policy, and no access to keys (SEC-14).
     pub(crate) fn socket() -> Arc<Grant> {
         Arc::new(Grant { powers: Power::ALL.to_vec(), ..Grant::default() })
     }
@@ -268,10 +270,11 @@ impl Grant {
         !self.write.0.is_empty()
     }
 
-    /// What it may not do of what is needed, for people; `None`: nothing.
+    /// Describes the action that this grant does not permit, as a verb phrase. Returns `None` if the requirement is
+    /// met.
     pub(crate) fn lacks(&self, need: Need<'_>) -> Option<String> {
         let power = |power: Power| {
-            (!self.powers.contains(&power)).then(|| format!("do what needs the power {}", power.as_str()))
+            (!self.powers.contains(&power)).then(|| format!("perform operations that require the {} privilege", power.as_str()))
         };
         let lacking =
             need.uses().find(|used| !if used.writes { self.writes(used.keys) } else { self.reads(used.keys) });
@@ -290,14 +293,14 @@ impl Grant {
         match first {
             Some(Op::Restore(_) | Op::AbandonRestore) => power(Power::Backup),
             Some(Op::Grant { .. } | Op::Revoke { .. }) if !self.writes_any() => {
-                Some("write any key, as a lease is for".into())
+                Some("grant or revoke leases, which requires write access to at least one key".into())
             }
-            _ if need == Need::AnyRight => self.read.0.is_empty().then(|| "do anything".into()),
+            _ if need == Need::AnyRight => self.read.0.is_empty().then(|| "perform any operation".into()),
             _ => self.read.0.is_empty().then(|| "read or write keys".into()),
         }
     }
 
-    /// For people.
+    /// Returns the permissions in the API's form, for display.
     pub(crate) fn rights(&self) -> v1::Rights {
         let only_read = |prefix: &String| !self.writes(Keys::Prefix(prefix.as_bytes()));
         v1::Rights {

@@ -1,4 +1,4 @@
-//! The policy, decoded and ready for lookups.
+//! The auth policy, decoded and indexed for lookups.
 
 use super::Grant;
 use bytes::Bytes;
@@ -8,16 +8,16 @@ use prost::Message;
 use std::collections::HashMap;
 use std::sync::{Arc, LazyLock};
 
-/// All users and rights.
+/// All users and their permissions.
 pub struct Policy {
-    /// As it is stored; empty: there never was one.
+    /// The stored encoding. It is empty if no policy was ever set.
     pub(crate) encoded: Bytes,
     pub(crate) document: v1::Policy,
     pub(crate) mode: AuthMode,
     pub(crate) anonymous: Arc<Grant>,
-    /// By name: the user's place in the document.
+    /// Each user's index in the document and effective permissions, by name.
     users: HashMap<String, (usize, Arc<Grant>)>,
-    /// By id: its user's place, and its own there.
+    /// The index of each token's user and its index among that user's tokens, by token id.
     tokens: HashMap<String, (usize, usize)>,
 }
 
@@ -26,7 +26,7 @@ pub(crate) fn is_used(policy: &v1::Policy) -> bool {
     mode_of(policy) != AuthMode::Off || !policy.users.is_empty() || !policy.refused_certificates.is_empty()
 }
 
-/// One of a later version is taken for the strictest.
+/// Returns the auth mode. An unknown mode from a later release is treated as the strictest one.
 pub(crate) fn mode_of(policy: &v1::Policy) -> AuthMode {
     match policy.mode.as_str() {
         "" => AuthMode::Off,
@@ -41,17 +41,17 @@ fn grant(policy: &v1::Policy, user: &str, own: Option<&v1::Rights>) -> Grant {
 }
 
 impl Policy {
-    /// Bytes that are none let nobody in.
+    /// Decodes a policy. Invalid bytes yield a policy that denies all access.
     pub fn decode(encoded: Bytes) -> Policy {
         let mut document = v1::Policy::decode(encoded.clone()).unwrap_or_else(|error| {
-            tracing::error!(%error, "the users cannot be read, so only admin.sock is served: maree-db-cli auth import FILE replaces them");
+            tracing::error!(%error, "cannot decode the auth policy, so only admin.sock is served; replace the policy with: maree-db-cli auth import FILE");
             v1::Policy { number: 1, mode: AuthMode::Closed.into(), ..v1::Policy::default() }
         });
         let mode = mode_of(&document);
         document.mode = mode.into();
         let anonymous = match mode {
             AuthMode::Closed => grant(&document, "", document.anonymous.as_ref()),
-            // ACCESS-3: never admin, or a passer-by would make himself a user, and stay.
+            // ACCESS-3: never grant admin, or an anonymous client could create a user for itself and keep its access.
             _ => {
                 let mut all = Grant::of_all_keys(&[Power::Monitor, Power::Operator, Power::Proofs, Power::Backup]);
                 all.is_counted = mode == AuthMode::On;
@@ -66,7 +66,7 @@ impl Policy {
         Policy { encoded, document, mode, anonymous: Arc::new(anonymous), users, tokens }
     }
 
-    /// That of a cluster that never had one.
+    /// Returns the policy of a cluster in which none was ever set.
     pub(crate) fn none() -> Arc<Policy> {
         static NONE: LazyLock<Arc<Policy>> = LazyLock::new(|| Arc::new(Policy::decode(Bytes::new())));
         NONE.clone()
@@ -76,12 +76,12 @@ impl Policy {
         is_used(&self.document)
     }
 
-    /// Whether who has no credentials may change users.
+    /// Whether anonymous clients may manage users.
     pub fn has_anonymous_admin(&self) -> bool {
         self.anonymous.lacks(super::Need::Power(Power::Admin)).is_none()
     }
 
-    /// Whether who has no credentials may write all keys.
+    /// Whether anonymous clients may write all keys.
     pub(crate) fn is_open(&self) -> bool {
         self.anonymous.writes(super::Keys::Prefix(b""))
     }
@@ -90,7 +90,7 @@ impl Policy {
         self.users.get(name).map(|(at, grant)| (&self.document.users[*at], grant))
     }
 
-    /// A token, with the rights of its user.
+    /// Looks up a token and the permissions of its user.
     pub(super) fn token(&self, id: &str) -> Option<(&v1::Token, &Arc<Grant>)> {
         let (user, at) = self.tokens.get(id)?;
         let (user, grant) = self.user(&self.document.users[*user].name)?;

@@ -1,4 +1,4 @@
-//! Rights against a reference that looks at each key, changes of the policy, and passwords.
+//! Tests permission checks against a key-by-key reference model, as well as policy changes and passwords.
 
 use super::password::{Password, Passwords};
 use super::*;
@@ -10,7 +10,7 @@ use proptest::prelude::*;
 use proptest::test_runner::RngSeed;
 use std::net::IpAddr;
 
-/// All words of these letters, up to a length.
+/// Returns all strings over `letters` of at most `length` bytes.
 fn words(letters: &[u8], length: usize) -> Vec<Bytes> {
     let mut all = vec![Bytes::new()];
     for _ in 0..length {
@@ -21,7 +21,8 @@ fn words(letters: &[u8], length: usize) -> Vec<Bytes> {
     all
 }
 
-/// The reference knows these keys. They are longer than bounds and prefixes, and have a letter beyond theirs.
+/// Returns the matching keys of the reference model. Its keys extend beyond the bounds and prefixes in both length and
+/// alphabet.
 fn keys(has: impl Fn(&Bytes) -> bool) -> Vec<Bytes> {
     words(b"abc\xff", 3).into_iter().filter(has).collect()
 }
@@ -38,7 +39,7 @@ fn prefixes() -> Vec<String> {
     words(b"ab", 2).iter().map(|word| String::from_utf8_lossy(word).into()).collect()
 }
 
-/// Those with a key, also with an empty start or end.
+/// Returns all non-empty ranges, including those with an open start or end.
 fn ranges() -> Vec<(Bytes, Bytes)> {
     let bounds = words(b"abc\xff", 2);
     let all = bounds.iter().flat_map(|start| bounds.iter().map(move |end| (start.clone(), end.clone())));
@@ -60,7 +61,7 @@ fn sec_2_a_range_is_allowed_if_one_prefix_has_all_its_keys() {
     }
 }
 
-/// An operation, with the sets of keys that it reads (false) and writes (true).
+/// Generates an operation and the sets of keys that it reads (`false`) and writes (`true`).
 fn operation() -> impl Strategy<Value = (Op, Vec<(Vec<Bytes>, bool)>)> {
     let key = || prop::sample::select(words(b"ab", 2));
     (0..10, key(), key(), prop::sample::select(ranges())).prop_map(|(kind, key, second, (start, end))| {
@@ -129,16 +130,16 @@ fn a_change_that_would_not_do_what_it_seems_to_is_refused() {
         policy = changed(&policy, change).unwrap();
     }
     for (change, why) in [
-        (r#"{"close": {"powers": ["admin"]}}"#, "cannot have the power admin"),
-        (r#"{"change_role": {"name": "all", "grant": {"powers": ["admin"]}}}"#, "cannot have the power admin"),
+        (r#"{"close": {"powers": ["admin"]}}"#, "cannot have the admin privilege"),
+        (r#"{"change_role": {"name": "all", "grant": {"powers": ["admin"]}}}"#, "cannot have the admin privilege"),
         (r#"{"change_user": {"name": "anna", "revoke": {"read": ["b"]}}}"#, "was not granted"),
         (r#"{"change_user": {"name": "anna", "revoke": {"reads": ["b/"]}}}"#, "unknown field"),
-        (r#"{"change_user": {"name": "anna", "grant": {"roles": ["none"]}}}"#, "no role"),
+        (r#"{"change_user": {"name": "anna", "grant": {"roles": ["none"]}}}"#, "role 'none' does not exist"),
         (r#"{"add_user": {"name": "anna"}}"#, "already"),
-        (r#"{"add_user": {"name": "a:b"}}"#, "no name"),
-        (r#"{"remove_role": "all"}"#, "anonymous has the role"),
+        (r#"{"add_user": {"name": "a:b"}}"#, "invalid user name"),
+        (r#"{"remove_role": "all"}"#, "still granted to anonymous"),
         (r#"{"remove_user": "anna", "turn_on": true}"#, "exactly one"),
-        (r#"{"import": {"mode": "on", "users": [{"name": "a", "password_hash": "hidden"}]}}"#, "a hash of a"),
+        (r#"{"import": {"mode": "on", "users": [{"name": "a", "password_hash": "hidden"}]}}"#, "user a has an invalid password hash"),
     ] {
         let refused = changed(&policy, change).unwrap_err();
         assert!(refused.contains(why), "{change}: {refused}");

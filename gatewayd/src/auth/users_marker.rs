@@ -1,7 +1,7 @@
-//! Remembers across restarts whether this node has users.
+//! Records across restarts whether authentication is enabled on this node.
 //!
-//! A node that cannot read its data has to be able to report that, so it shows its status before it has read its policy. ACCESS-7: it does
-//! not if it had users when it last knew.
+//! A node that cannot read its data must be able to report that, so it serves its status before it has read the policy.
+//! It does not do so if authentication was last known to be enabled (ACCESS-7).
 
 use super::Access;
 use mareedb_api::values::AuthMode;
@@ -10,19 +10,20 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// Without a record, as at the first start after an upgrade from 0.2.0, status requests wait this long for the policy.
+/// The time for which status requests wait for the policy if there is no marker, as on the first start after an upgrade
+/// from 0.2.0.
 const UNRECORDED_WAIT: Duration = Duration::from_secs(2);
 
-/// What was recorded when this process started.
+/// The state of the marker when this process started.
 #[derive(Clone, Copy)]
 pub(crate) enum Marker {
     Users,
     NoUsers,
-    /// Nothing was. The policy is awaited until this time.
+    /// No marker was recorded. Status requests wait for the policy until this time.
     Missing(Instant),
 }
 
-/// Reads the record, and spawns the task that keeps it up to date. To be called before any connection is accepted.
+/// Reads the marker and spawns the task that updates it. Call this before accepting any connection.
 pub(crate) fn follow_users_marker(access: &Access) {
     let file = inherited(USERS_MARKER_FD).map(|fd| Arc::new(Posted::<bool>::from(fd)));
     let mut recorded = file.as_ref().and_then(|file| file.read());
@@ -36,7 +37,7 @@ pub(crate) fn follow_users_marker(access: &Access) {
         loop {
             let has_users = known.borrow_and_update().policy.as_ref().map(|policy| policy.mode != AuthMode::Off);
             if let Some(has_users) = has_users.filter(|now| Some(*now) != recorded) {
-                // On another thread, because the disk may hang. After an error the next change tries again.
+                // Write on another thread, because the disk may hang. A failed write is retried on the next change.
                 let file = file.clone();
                 let written = tokio::task::spawn_blocking(move || file.write(&has_users)).await;
                 recorded = matches!(written, Ok(Ok(()))).then_some(has_users);

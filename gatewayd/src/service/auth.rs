@@ -1,4 +1,4 @@
-//! The calls about users, for REST and gRPC, and the policy's part in backups.
+//! User management for REST and gRPC, and the backup and restore of the auth policy.
 
 use crate::auth::caller::{TOKEN_PREFIX, token_hash};
 use crate::auth::password::{PASSWORD_BYTES, random};
@@ -23,12 +23,12 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout_at};
 
-/// How long the answer to a change waits for members that are online, and how often it asks them.
+/// The timeout and the polling interval for a policy change to reach the online members.
 const SPREAD: (Duration, Duration) = (Duration::from_secs(2), Duration::from_millis(30));
-/// Stands for a hash that is not shown.
+/// The placeholder for a redacted hash.
 const HIDDEN: &str = "hidden";
 
-/// A member's name, what protects it unless it does not say, and who came there without credentials.
+/// A member's name, its security status if it reported one, and its anonymous callers.
 type Member = (String, Option<v1::Security>, Vec<v1::AnonymousCaller>);
 
 /// Manages users, roles and tokens.
@@ -42,7 +42,7 @@ impl AuthService {
         Arc::new(AuthService { router, cluster })
     }
 
-    /// Asks all members that are online.
+    /// Queries the security status of all online members.
     async fn members_security(&self, anonymous: bool) -> Vec<Member> {
         let me = self.router.view().map(|view| view.me.name.clone()).unwrap_or_default();
         let mut all = vec![(
@@ -59,7 +59,9 @@ impl AuthService {
         all
     }
 
-    /// ACCESS-3: users mean nothing while anybody can pose as a node. In BFT mode no node's word counts, and each keeps its own users.
+    /// Checks that all members require TLS, because authentication is useless while anyone can impersonate a node
+    /// (ACCESS-3). In BFT mode only the local setting counts, because other nodes are untrusted and each has its own
+    /// users.
     async fn require_tls(&self) -> Result<(), ApiError> {
         let is_alone = self.router.view().is_some_and(|view| view.members.len() == 1);
         let mut members = self.members_security(false).await;
@@ -73,16 +75,17 @@ impl AuthService {
         }
         let says = |(name, security, _): &Member| match security {
             Some(security) => format!("{name} has {}", security.tls_mode),
-            None => format!("{name} does not say"),
+            None => format!("{name} did not report its mode"),
         };
         let which = members.iter().map(says).collect::<Vec<_>>().join(", ");
         Err(precondition(
-            format!("users need tls.mode = \"required\" on all members: {which}"),
-            "docs/tls.md has the steps. Nothing was changed.",
+            format!("authentication needs tls.mode = \"required\" on all members: {which}"),
+            "Nothing was changed. Follow docs/tls.md to require TLS.",
         ))
     }
 
-    /// Makes what a change needs, and returns it with the new token, if there is one.
+    /// Generates and hashes the secrets of a change. Also returns the new token, which is empty if the change adds
+    /// none.
     async fn secrets(&self, change: &mut v1::AuthChange) -> Result<(Secrets, String), ApiError> {
         let mut secrets = Secrets::default();
         let user = change.add_user.as_mut().or(change.change_user.as_mut());
@@ -91,7 +94,7 @@ impl AuthService {
                 Some(self.router.access.passwords.hash(password).await?)
             }
             Some(password) if !password.is_empty() => {
-                return Err(ApiError::bad_request("a password has 8 to 1024 bytes"));
+                return Err(ApiError::bad_request("a password must be 8 to 1024 bytes long"));
             }
             none => none,
         };
@@ -105,20 +108,20 @@ impl AuthService {
         Ok((secrets, token))
     }
 
-    /// Refuses to cut off a member by its own certificate.
+    /// Rejects a policy that would cut off a member by denying its current certificate.
     async fn check_refusals(&self, next: &v1::Policy) -> Result<(), ApiError> {
         let members = self.members_security(false).await;
         let is_refused = |security: &v1::Security| next.refused_certificates.contains(&security.certificate);
         match members.iter().find(|(_, security, _)| security.as_ref().is_some_and(is_refused)) {
             Some((name, ..)) => Err(precondition(
-                format!("{name} runs with that certificate"),
-                "Install a new one there first (maree-db-cli cert renew), or remove the node.",
+                format!("the certificate is in use by member {name}"),
+                "Install a new certificate on that node first (maree-db-cli cert renew), or remove the node.",
             )),
             None => Ok(()),
         }
     }
 
-    /// Puts a change into force. Returns the policy's number.
+    /// Commits a policy change and returns the resulting policy number.
     async fn write_policy(
         &self,
         who: &Who,
@@ -127,13 +130,13 @@ impl AuthService {
         deadline: Instant,
     ) -> Result<u64, ApiError> {
         if !self.router.is_bft() {
-            // MEM-6: a node that does not know users would ask nobody.
+            // MEM-6: a node whose release does not support users would not authenticate any client.
             self.router.await_watch_level(deadline).await?;
         }
         loop {
             let before = Policy::decode(self.router.newest_policy(deadline).await?);
             if !matches!(who.client.transport, Transport::Socket | Transport::Itself) {
-                // SEC-10: the caller must be an admin under the very policy that the change replaces.
+                // SEC-10: the caller must be an admin under the exact policy that the change replaces.
                 self.router.require(
                     who,
                     "admin",
@@ -156,12 +159,12 @@ impl AuthService {
             let action =
                 MembersAction::SetPolicy { replaces: sha256(&[&before.encoded]), policy: policy.clone(), what };
             match self.cluster.change_members(who, action, deadline).await {
-                // Somebody else was quicker.
+                // A concurrent change was committed first, so retry on top of it.
                 Err(error) if error.code == ErrorCode::PreconditionFailed && Instant::now() + SPREAD.1 < deadline => {
                     sleep(SPREAD.1).await
                 }
                 Err(error) if error.code == ErrorCode::OutcomeUnknown => {
-                    return Err(error.with_remedy("maree-db-cli auth log shows whether it was made."));
+                    return Err(error.with_remedy("To check whether the change was applied, run: maree-db-cli auth log"));
                 }
                 Err(error) => return Err(error),
                 Ok(_) => {
@@ -172,7 +175,8 @@ impl AuthService {
         }
     }
 
-    /// Waits until the members that are online have a policy. Returns the names of all that have not.
+    /// Waits until the online members have the policy with this number. Returns the names of all members that do not
+    /// have it.
     async fn await_members(&self, number: u64, deadline: Instant) -> Vec<String> {
         let until = deadline.min(Instant::now() + SPREAD.0);
         loop {
@@ -188,7 +192,7 @@ impl AuthService {
         }
     }
 
-    /// Makes one change of users or rights.
+    /// Applies one change to users or permissions.
     pub(crate) async fn change_policy(
         &self,
         who: &Who,
@@ -196,14 +200,14 @@ impl AuthService {
     ) -> Result<v1::AuthChanged, ApiError> {
         let deadline = self.router.deadline(change.timeout_ms)?;
         let late =
-            |_| ApiError::new(ErrorCode::Overloaded, "too many passwords wait to be hashed; nothing was changed");
+            |_| ApiError::new(ErrorCode::Overloaded, "too many passwords are waiting to be hashed; nothing was changed");
         let (secrets, token) = timeout_at(deadline, self.secrets(&mut change)).await.map_err(late)??;
         let number = self.write_policy(who, &change, &secrets, deadline).await?;
         let behind = if self.router.is_bft() { Vec::new() } else { self.await_members(number, deadline).await };
         Ok(v1::AuthChanged { number, token, behind, is_local: self.router.is_bft() })
     }
 
-    /// The policy, and how it is followed.
+    /// Returns the policy and each member's enforcement status.
     pub(crate) async fn auth_status(&self, who: &Who, request: v1::GetAuthRequest) -> Result<v1::AuthStatus, ApiError> {
         who.does(if request.secrets { "export the users" } else { "list the users" });
         let mut policy =
@@ -221,7 +225,7 @@ impl AuthService {
         Ok(status)
     }
 
-    /// Who a caller is taken for.
+    /// Returns the authenticated identity and the permissions of the caller.
     pub(crate) async fn who_am_i(&self, who: &Who) -> Result<v1::Caller, ApiError> {
         let grant = self.router.allow(who, "whoami", Need::Nothing, Fresh::Local, self.router.deadline(0)?).await?;
         let mode = self.router.access.policy(Fresh::Local).map(|policy| policy.mode.into());
@@ -233,14 +237,14 @@ impl AuthService {
         })
     }
 
-    /// The last acts of operators, from this node's rows.
+    /// Returns the most recent audit events from this node's metadata records.
     pub(crate) async fn acts(&self, request: v1::ActsRequest) -> Result<v1::Acts, ApiError> {
         if self.router.is_bft() {
             return Err(ApiError::new(
                 ErrorCode::Unsupported,
-                "in BFT mode each node has its operator's acts in its audit log",
+                "BFT mode has no cluster-wide audit log; each node logs the actions of its own operator",
             )
-            .with_remedy("See docs/audit.md."));
+            .with_remedy("Read the audit log on each node. See docs/audit.md."));
         }
         let deadline = self.router.deadline(request.timeout_ms)?;
         let (mut start, mut acts) = (Bytes::from(ACT_ROWS), Vec::new());
@@ -268,7 +272,8 @@ impl AuthService {
         Ok(v1::Acts { acts: acts.collect() })
     }
 
-    /// The policy for a backup. A passer-by gets no hash of a password, which could be guessed at leisure.
+    /// Returns the policy to include in a backup. Anonymous callers of an open cluster get no password hashes, because
+    /// those could be cracked offline.
     pub(crate) async fn policy_to_back_up(&self, who: &Who, deadline: Instant) -> Result<Bytes, ApiError> {
         let policy = self.router.policy_for(Need::AnyKey, Fresh::Linearizable, deadline).await?;
         if !policy.is_used() {
@@ -286,7 +291,8 @@ impl AuthService {
         Ok(document.encode_to_vec().into())
     }
 
-    /// Whether a backup has users, roles or a mode that this cluster does not have. A restore that goes on has brought them already.
+    /// Whether a backup's users, roles or auth mode differ from this cluster's. A resumed restore has already imported
+    /// them.
     pub(crate) async fn lacks_users_of(&self, theirs: Bytes, deadline: Instant) -> Result<bool, ApiError> {
         let (theirs, own) = (Policy::decode(theirs), Policy::decode(self.router.newest_policy(deadline).await?));
         let users = |policy: &Policy| -> Vec<_> {
@@ -298,7 +304,8 @@ impl AuthService {
                 || users(&theirs) != users(&own)))
     }
 
-    /// ACCESS-4: the change that has to come before any key of a backup; `None`: this cluster's own policy stays.
+    /// Returns the policy change that must precede the restore of any key (ACCESS-4), or `None` if this cluster keeps
+    /// its own policy.
     pub(crate) async fn policy_to_restore(
         &self,
         who: &Who,
@@ -306,7 +313,7 @@ impl AuthService {
         deadline: Instant,
     ) -> Result<Option<v1::AuthChange>, ApiError> {
         let theirs = v1::Policy::decode(theirs)
-            .map_err(|error| ApiError::bad_request(format!("the users of the backup: {error}")))?;
+            .map_err(|error| ApiError::bad_request(format!("cannot decode the users in the backup: {error}")))?;
         if !is_used(&theirs) {
             return Ok(None);
         }
@@ -317,31 +324,31 @@ impl AuthService {
             });
             if let Some((name, ..)) = open.first() {
                 let why = format!(
-                    "the backup is of a closed cluster, and {name} is not known to be closed: in BFT mode each node has its own users"
+                    "the backup is from a cluster that requires authentication, but {name} is not known to require it; in BFT mode each node has its own users"
                 );
                 return Err(precondition(
                     why,
-                    "On each node: maree-db-cli backup users FILE | maree-db-cli auth import -",
+                    "On each node, run: maree-db-cli backup users FILE | maree-db-cli auth import -",
                 ));
             }
         }
         let own = Policy::decode(self.router.newest_policy(deadline).await?);
         if own.is_used() {
             let would_open = mode_of(&theirs) == AuthMode::Closed && own.mode != AuthMode::Closed;
-            let why = "the backup is of a closed cluster, and this one has users of its own and is open";
+            let why = "the backup is from a cluster that requires authentication, but this cluster has its own users and allows anonymous access";
             return if would_open {
-                Err(precondition(why, "Close it first (maree-db-cli auth close), or restore with --without-users."))
+                Err(precondition(why, "Require authentication first (maree-db-cli auth close), or restore with --without-users."))
             } else {
                 Ok(None)
             };
         }
         let allowed = self.router.allow(who, "restore", Need::Power(Power::Admin), Fresh::Linearizable, deadline).await;
         allowed.map_err(|error| {
-            ApiError::new(error.code, "the backup has users, and only an admin brings those in")
-                .with_remedy("Restore it as root on a node's machine, without --endpoint. --without-users leaves its keys open to all.")
+            ApiError::new(error.code, "the backup contains users, and restoring them requires the admin privilege")
+                .with_remedy("Run the restore as root on a node's machine, without --endpoint. Alternatively, use --without-users, which leaves the restored keys open to all clients.")
         })?;
         self.require_tls().await.map_err(|error| {
-            error.with_remedy("docs/tls.md has the steps. --without-users leaves the backup's keys open to all.")
+            error.with_remedy("Follow docs/tls.md to require TLS. Alternatively, use --without-users, which leaves the restored keys open to all clients.")
         })?;
         Ok(Some(v1::AuthChange { import: Some(theirs), timeout_ms: left_ms(deadline), ..v1::AuthChange::default() }))
     }

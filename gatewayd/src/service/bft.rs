@@ -1,4 +1,4 @@
-//! BFT mode for clients (docs/bft.md): the status, guards, and attested reads. REST and gRPC both call this.
+//! The client API of BFT mode (docs/bft.md), shared by REST and gRPC: status, guards and attested reads.
 
 use crate::auth::{Fresh, Who};
 use crate::diagnostics;
@@ -17,12 +17,12 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, timeout_at};
 
-/// Bytes of the longest nonce.
+/// Maximum length of a nonce.
 const NONCE_BYTES_MAX: usize = 128;
-/// How long the answer to an approval waits for the block that it may have completed.
+/// The time to wait after an approval for the block that applies the change, in case the approval completed a quorum.
 const BLOCK_WAIT: Duration = Duration::from_millis(700);
 
-/// The answer to `GET /v1/bft`. NOT_READY until consensusd has reported.
+/// Returns the response to `GET /v1/bft`, or NOT_READY until consensusd has reported its state.
 pub(crate) fn status(router: &Router) -> Result<v1::BftStatus, ApiError> {
     let view = router.view().filter(|view| view.bft.is_some() || !router.is_bft());
     let view = view.ok_or_else(|| router.not_ready())?;
@@ -33,7 +33,7 @@ fn key_text(view: &ClusterView, node: NodeId, key: &[u8]) -> String {
     verifier_key(view, node, key).map_or_else(String::new, |key| key.to_string())
 }
 
-/// The status by a view, and the chains in it.
+/// Builds the BFT status from a cluster view and its chains.
 pub(crate) fn document(view: &ClusterView, chains: &[v1::Chain]) -> v1::BftStatus {
     let v1::Feature { state, text } = diagnostics::bft::feature(view);
     let off = v1::BftStatus {
@@ -103,7 +103,7 @@ fn validator(view: &ClusterView, validator: &ValidatorView) -> v1::Validator {
     }
 }
 
-/// Has this node approve a guard. Returns the status, which shows the guard or who approves it so far.
+/// Approves a guard on behalf of this node. Returns the status, which shows either the guard or its approvals so far.
 pub(crate) async fn set_guard(
     cluster: &ClusterAdmin,
     who: &Who,
@@ -113,7 +113,7 @@ pub(crate) async fn set_guard(
     let deadline = cluster.router.deadline(request.timeout_ms)?;
     let keys = request.keys.iter().map(|key| <[u8; 32]>::try_from(&key[..]));
     let keys =
-        keys.collect::<Result<_, _>>().map_err(|_| ApiError::bad_request("an Ed25519 public key has 32 bytes"))?;
+        keys.collect::<Result<_, _>>().map_err(|_| ApiError::bad_request("an Ed25519 public key must be 32 bytes long"))?;
     let guards = |view: &Option<Arc<ClusterView>>| Some(view.as_ref()?.bft.as_ref()?.guards.clone());
     let before = guards(&cluster.router.view());
     cluster.change_members(who, MembersAction::Guard { prefix: request.prefix.into(), keys }, deadline).await?;
@@ -122,7 +122,7 @@ pub(crate) async fn set_guard(
     status(&cluster.router)
 }
 
-/// Reads a key, with the signatures of more validators than can lie.
+/// Reads a key and returns it with the signatures of more validators than can be Byzantine.
 pub(crate) async fn attest(
     router: &Router,
     who: &Who,
@@ -132,7 +132,7 @@ pub(crate) async fn attest(
     router.check_key(format_args!("the key"), &request.key)?;
     if !(1..=NONCE_BYTES_MAX).contains(&request.nonce.len()) {
         return Err(ApiError::bad_request(format!(
-            "the nonce has {} bytes: 1 to {NONCE_BYTES_MAX} random ones are wanted",
+            "the nonce has {} bytes, but must consist of 1 to {NONCE_BYTES_MAX} random bytes",
             request.nonce.len()
         )));
     }

@@ -1,5 +1,7 @@
-//! The licence, as it is shown. SEC-16: this is the only place where a node reads it, and nothing else depends on it: tests/system/repo/structure.rs holds the code to
-//! that.
+//! Installs and displays the licence.
+//!
+//! SEC-16: a node reads the licence only here, and nothing else depends on it. tests/system/repo/structure.rs enforces
+//! this.
 
 use crate::auth::Who;
 use crate::service::cluster::ClusterAdmin;
@@ -12,7 +14,7 @@ use std::sync::Arc;
 use std::time::SystemTime;
 use tokio::time::{Instant, timeout_at};
 
-/// What the status says; `None`: the node is alone, or waits for others.
+/// Returns the licence status, or `None` if the node is standalone or still waiting for other members.
 pub fn shown(view: &ClusterView) -> Option<v1::Licence> {
     let nodes = view.members.len();
     (nodes > 1).then(|| describe(&view.licence, nodes, SystemTime::now()))
@@ -32,7 +34,7 @@ fn describe(text: &str, there: usize, now: SystemTime) -> v1::Licence {
     let (state, summary) = match (&licence.expires, allowed) {
         (Some(day), _) if licence.has_expired(now) => (LicenceState::Expired, format!("expired on {day}")),
         (_, Some(allowed)) if there > allowed => {
-            let summary = format!("for {allowed} nodes, there are {there}");
+            let summary = format!("for {allowed} nodes, but the cluster has {there}");
             (LicenceState::Exceeded, summary)
         }
         (Some(day), _) => (LicenceState::Valid, format!("valid until {day}")),
@@ -50,10 +52,10 @@ fn describe(text: &str, there: usize, now: SystemTime) -> v1::Licence {
     }
 }
 
-/// Installs a file for the whole cluster. One that has expired is taken, too.
+/// Installs a licence file for the whole cluster. An expired licence is also accepted.
 ///
 /// # Errors
-/// It is no licence, or the cluster cannot write at this moment.
+/// Returns an error if the file is not a valid licence or the cluster cannot currently accept writes.
 pub(crate) async fn install(
     cluster: &ClusterAdmin,
     who: &Who,
@@ -65,7 +67,7 @@ pub(crate) async fn install(
     let text = as_text(file).map_err(refused)?;
     let action = MembersAction::InstallLicence { text: text.clone() };
     cluster.change_members(who, action, deadline).await?;
-    // So that whoever asks this node next sees it.
+    // Wait for the view, so that the next request to this node sees the new licence.
     let mut views = cluster.router.calls().watch_view();
     let shows = |view: &Option<Arc<ClusterView>>| view.as_ref().is_some_and(|view| view.licence == text);
     let _ = timeout_at(deadline, views.wait_for(shows)).await;

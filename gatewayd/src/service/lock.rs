@@ -1,6 +1,8 @@
-//! Locks: each who wants the lock NAME has a key NAME/LEASE, and the oldest of those holds it. Who waits watches the key before its own.
+//! Distributed locks. Each contender for the lock NAME creates a key NAME/LEASE, and the oldest key holds the lock.
+//! Each waiter watches the key ahead of its own.
 //!
-//! Nothing of this is in a node's memory: a client can go on waiting at another one, and could do all of it by itself.
+//! Nodes keep no lock state in memory. A client can resume waiting on another node, and could implement the whole
+//! protocol itself.
 
 use crate::auth::{Fresh, Keys, Need, Who};
 use crate::limits::pauses;
@@ -22,17 +24,19 @@ use std::time::Duration;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep, timeout_at};
 
-/// LEASE-5: with the lease in its name, a process that comes back cannot take the key of its last run for its own.
+/// Returns a contender's key. It includes the lease, so a restarted process cannot mistake the key of its previous run
+/// for its own (LEASE-5).
 fn key_of(name: &[u8], lease: u64) -> Bytes {
     [name, format!("/{lease}").as_bytes()].concat().into()
 }
 
-/// The range of keys that holds a lock's queue. Leases begin with a digit, and ':' follows '9'.
+/// Returns the key range of a lock's queue. Lease ids start with a digit, and ':' follows '9'.
 fn queue_range(name: &[u8]) -> [Bytes; 2] {
     [b"/0", b"/:"].map(|end| Bytes::from([name, end].concat()))
 }
 
-/// Whether an item is in the queue of a lock. Others are keys of programs, or of a lock whose name begins with this one's.
+/// Whether an item is in a lock's queue. The range may also contain application keys, or keys of a lock whose name
+/// starts with this one's.
 fn is_in_queue(name: &[u8], item: &v1::Item) -> bool {
     item.lease != 0 && item.key == key_of(name, item.lease)
 }
@@ -43,8 +47,11 @@ fn is_detached(name: &[u8], item: &v1::Item) -> bool {
     named.is_some_and(|lease| item.key == key_of(name, lease))
 }
 
-/// LEASE-7: from level 4 on a key that is detached from its lease gets a new token. One that is older than that level may still have the
-/// token of a holder, so it keeps its place too, until it is deleted. `level_since`: `None` below level 4.
+/// Whether a key that was detached from its lease keeps its queue position. `level_since` is `None` below format
+/// level 4.
+///
+/// LEASE-7: from level 4 on, a detached key gets a new fencing token. A key that predates that level may still have a
+/// holder's token, so it keeps its position until it is deleted.
 fn keeps_place(item: &v1::Item, level_since: Option<Revision>) -> bool {
     level_since.is_none_or(|since| item.create_revision < since.0)
 }
@@ -79,24 +86,25 @@ impl LockService {
         Arc::new(LockService { router, kv, leases, watches })
     }
 
-    /// LEASE-5: tokens are revisions, and only those of one partition are sure to grow from holder to holder.
+    /// Rejects a lock whose queue spans partitions. Fencing tokens are revisions, which are guaranteed to increase only
+    /// within one partition (LEASE-5).
     fn check_queue_in_one_partition(&self, name: &[u8]) -> Result<(), ApiError> {
         let [start, end] = queue_range(name);
         if self.router.parts(&start, &end).len() == 1 {
             return Ok(());
         }
-        let why = format!("{} cannot name a lock: a partition border lies within its queue", display_key(name));
+        let why = format!("{} cannot be used as a lock name: its queue would span a partition boundary", display_key(name));
         Err(ApiError::new(ErrorCode::TxnSpansPartitions, why)
-            .with_remedy("Use another name for the lock. maree-db-cli partition list shows the borders."))
+            .with_remedy("Use another name for the lock. To see the boundaries, run: maree-db-cli partition list"))
     }
 
-    /// Reads who holds a lock, and who waits for it.
+    /// Returns the holder of a lock, followed by its waiters.
     pub(crate) async fn holders(
         &self,
         who: &Who,
         request: v1::HoldersRequest,
     ) -> Result<v1::HoldersResponse, ApiError> {
-        self.router.check_key(format_args!("the lock's name"), &request.name)?;
+        self.router.check_key(format_args!("the lock name"), &request.name)?;
         self.queue_of(who, &request.name, false, self.router.deadline(request.timeout_ms)?).await
     }
 
@@ -128,30 +136,31 @@ impl LockService {
         }
     }
 
-    /// Waits for a lock.
+    /// Acquires a lock, waiting for up to `wait_ms`.
     pub(crate) async fn lock(
         self: &Arc<Self>,
         who: &Who,
         request: v1::LockRequest,
     ) -> Result<v1::LockResponse, ApiError> {
-        self.router.check_key(format_args!("the lock's name"), &request.name)?;
-        // Each step is checked, too. This names the right, and comes before a lease is granted.
+        self.router.check_key(format_args!("the lock name"), &request.name)?;
+        // Each step is also authorized. This early check names the missing permission and runs before a lease is
+        // granted.
         let (queue, deadline) = ([&request.name[..], b"/"].concat(), self.router.deadline(request.timeout_ms)?);
         self.router.allow(who, "lock", Need::Write(Keys::Prefix(&queue)), Fresh::Linearizable, deadline).await?;
         self.check_queue_in_one_partition(&request.name)?;
         let max = self.router.config.limits.timeout_ms_max;
         if request.wait_ms > max {
-            return Err(ApiError::bad_request(format!("wait_ms is {}, at most {max}", request.wait_ms))
-                .with_remedy("Ask again and again, with a lease and keep_place."));
+            return Err(ApiError::bad_request(format!("wait_ms is {}, but the limit is {max}", request.wait_ms))
+                .with_remedy("To wait longer, repeat the request with a lease and keep_place."));
         }
         match (request.lease, request.ttl_ms, request.keep_place) {
             (1.., 0, true) => return self.lock_with_lease(who, &request).await,
             (1.., 0, false) | (0, 1.., false) => {}
             _ => {
-                return Err(ApiError::bad_request("a lock needs either ttl_ms or a lease, and keep_place a lease"));
+                return Err(ApiError::bad_request("a lock requires exactly one of ttl_ms and lease, and keep_place requires a lease"));
             }
         }
-        // In a task of its own, which leaves the queue also when the client has gone.
+        // Use a separate task, which removes the key from the queue even if the client disconnects.
         let (service, who, (answer, answered)) = (self.clone(), who.clone(), oneshot::channel());
         tokio::spawn(pauses::serve(self.router.pauses.connection(), async move {
             match request.lease {
@@ -169,7 +178,8 @@ impl LockService {
         mut request: v1::LockRequest,
         mut answer: oneshot::Sender<Result<v1::LockResponse, ApiError>>,
     ) {
-        // A repeat with the same idempotency key has the same lease, and may hold the lock: so that one is left to end by itself.
+        // A retry with the same idempotency key shares the lease and may hold the lock, so such a lease is left to
+        // expire.
         let is_repeatable = !request.idempotency_key.is_empty();
         let (ttl_ms, timeout_ms, idempotency_key) = (request.ttl_ms, request.timeout_ms, grant_key(&request));
         request.lease = match self.leases.grant(who, v1::GrantRequest { ttl_ms, idempotency_key, timeout_ms }).await {
@@ -179,18 +189,18 @@ impl LockService {
         let about = v1::LeaseRequest { lease: request.lease, timeout_ms, ..v1::LeaseRequest::default() };
         let renew = async {
             if is_repeatable {
-                // The grant may be that of an earlier attempt.
+                // An earlier attempt may have granted the lease, so renew it immediately.
                 let _ = self.leases.renew(who, about.clone()).await;
             }
             loop {
                 sleep(Duration::from_millis(ttl_ms / 3)).await;
-                // If the lease ends, so does the wait.
+                // Errors are ignored, because the wait fails if the lease expires.
                 let _ = self.leases.renew(who, about.clone()).await;
             }
         };
         let wait = async {
             let held = self.lock_with_lease(who, &request).await?;
-            // The client's time begins now.
+            // Renew so that the client gets the full TTL from the moment it acquires the lock.
             self.leases.renew(who, about.clone()).await.map(|_| held)
         };
         let is_held = tokio::select! {
@@ -204,8 +214,8 @@ impl LockService {
         }
     }
 
-    /// While the data directory has the file `lock-keys-adopted`, a holder's key with the request's value is taken for its own: to show that tests
-    /// find that.
+    /// A planted fault that tests must detect. While the file `lock-keys-adopted` exists in the data directory, a
+    /// request treats the holder's key as its own if their values match.
     #[cfg(feature = "faults")]
     async fn adopted(&self, who: &Who, request: &v1::LockRequest) -> Option<v1::LockResponse> {
         std::fs::metadata(format!("{}/lock-keys-adopted", self.router.config.server.data_dir)).ok()?;
@@ -218,9 +228,11 @@ impl LockService {
         })
     }
 
-    /// Deletes a waiter's key, if it is as it was put at this revision and the one `before` it is there. Returns whether it was so.
+    /// Deletes a waiter's key if it is unchanged since `put_at` and its predecessor `before` still exists. Returns
+    /// whether it was deleted.
     ///
-    /// LEASE-5: this write may come late, when a repeat of the request waits at another node, or has been given the lock.
+    /// LEASE-5: this write may be delayed until a retry of the request is waiting on another node or has acquired the
+    /// lock.
     async fn leave_queue(
         &self,
         who: &Who,
@@ -255,7 +267,8 @@ impl LockService {
         let until = Instant::now() + Duration::from_millis(request.wait_ms);
         let (lease, timeout_ms) = (request.lease, request.timeout_ms);
         let key = key_of(&request.name, lease);
-        // A key that is there keeps its create_revision, and so its place. The request that has put it last may take it out.
+        // An existing key keeps its create_revision and thus its position. Only the request that last wrote it may
+        // remove it.
         let put = v1::PutRequest {
             key: key.clone(),
             value: request.value.clone(),
@@ -266,18 +279,18 @@ impl LockService {
         let put_at = self.kv.put(who, put).await?.revision;
         loop {
             let deadline = self.router.deadline(timeout_ms)?;
-            // LEASE-5: one read shows both that the own key is still there, and that none is older.
+            // LEASE-5: a single read shows both that this request's key still exists and that no key is older.
             let queue = self.queue_of(who, &request.name, true, deadline).await?;
-            // A split may have come during the wait.
+            // The partition may have been split during the wait.
             self.check_queue_in_one_partition(&request.name)?;
             let Some(place) = queue.items.iter().position(|item| item.key == key) else {
-                let why = format!("{} was deleted while it waited, or its lease has ended", display_key(&key));
+                let why = format!("{} was deleted, or its lease expired or was revoked, while the request was waiting for the lock", display_key(&key));
                 return Err(ApiError::new(ErrorCode::NotFound, why)
-                    .with_remedy("Ask for the lock again, with a new lease if that has ended."));
+                    .with_remedy("Request the lock again. Use a new lease if the old one no longer exists."));
             };
             if place == 0 {
                 if !self.router.part_of(&key).is_first() {
-                    // LEASE-6: there the key outlives its lease for a moment.
+                    // LEASE-6: outside the first partition, a key briefly outlives its lease.
                     self.leases.living_lease(lease, deadline).await?;
                 }
                 return Ok(v1::LockResponse { key, lease, token: queue.items[0].create_revision });
@@ -289,14 +302,14 @@ impl LockService {
                     continue;
                 }
                 let why = format!(
-                    "{} holds the lock, and {} more wait before this request",
+                    "{} holds the lock (waiters ahead of this request: {})",
                     display_key(&queue.items[0].key),
                     place - 1
                 );
                 return Err(ApiError::new(ErrorCode::PreconditionFailed, why).with_remedy(
                     match queue.items[0].lease {
                         0 => "That key was overwritten without its lease. Delete it when its holder is done.",
-                        _ => "Ask again, or wait longer.",
+                        _ => "Retry, or use a longer wait time.",
                     },
                 ));
             }

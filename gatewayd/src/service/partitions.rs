@@ -1,4 +1,4 @@
-//! Partitions for operators (docs/partitions.md): the list, splits and moves. REST and gRPC both call this.
+//! Partition administration (docs/partitions.md), shared by REST and gRPC: listing, splitting and moving.
 
 use crate::auth::Who;
 use crate::router::Router;
@@ -13,7 +13,7 @@ use mareedb_ipc::wire::{GroupId, NodeId};
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// Time that this node's view has to show a change that was made.
+/// Maximum time to wait for this node's view to reflect a completed change.
 const SHOWN_LIMIT: Duration = Duration::from_secs(1);
 
 fn status(view: &ClusterView, group: &GroupView) -> v1::PartitionStatus {
@@ -62,7 +62,7 @@ pub(crate) fn list(router: &Router) -> Result<v1::PartitionList, ApiError> {
     })
 }
 
-/// Has the coordinator carry out an action, and waits a moment until this node's view shows it.
+/// Sends an action to the coordinator and waits briefly until this node's view reflects it.
 async fn change(
     cluster: &ClusterAdmin,
     who: &Who,
@@ -72,7 +72,7 @@ async fn change(
 ) -> Result<v1::PartitionList, ApiError> {
     let deadline = cluster.router.deadline(timeout_ms)?;
     if !cluster.router.is_bft() {
-        // A leader of an earlier level would not know the request.
+        // A leader at an earlier format level would not understand the request.
         cluster.router.await_level(PARTITION_LEVEL, deadline).await?;
     }
     cluster.change_members(who, MembersAction::Partition(action), deadline).await?;
@@ -93,8 +93,8 @@ pub(crate) async fn split(
 ) -> Result<v1::PartitionList, ApiError> {
     let at = request.key;
     if !(1..=BORDER_BYTES_MAX).contains(&at.len()) {
-        let why = format!("key has {} bytes: a partition begins at a key of 1 to {BORDER_BYTES_MAX}", at.len());
-        return Err(ApiError::bad_request(why).with_remedy("The key need not exist: take its beginning."));
+        let why = format!("the split key has {} bytes, but must have 1 to {BORDER_BYTES_MAX}", at.len());
+        return Err(ApiError::bad_request(why).with_remedy("The split key does not have to exist, so you can use a prefix of a longer key."));
     }
     change(cluster, who, PartitionAction::Split { at: at.clone() }, request.timeout_ms, |it| it.start == at).await
 }
@@ -105,13 +105,13 @@ pub(crate) async fn move_one(
     request: v1::MoveRequest,
 ) -> Result<v1::PartitionList, ApiError> {
     let v1::MoveRequest { id, from, to, leader, unpin, timeout_ms } = request;
-    let group = GroupId(u32::try_from(id).map_err(|_| ApiError::bad_request(format!("{id} is no id of a partition")))?);
+    let group = GroupId(u32::try_from(id).map_err(|_| ApiError::bad_request(format!("invalid partition id: {id}")))?);
     let action = match (from.is_empty(), to.is_empty(), leader.is_empty(), unpin) {
         (false, false, true, false) => PartitionAction::Move { group, from, to: to.clone() },
         (true, true, false, false) => PartitionAction::Lead { group, node: leader.clone() },
         (true, true, true, true) => PartitionAction::Unpin { group },
         _ => {
-            return Err(ApiError::bad_request("a move takes from and to, or leader, or unpin"));
+            return Err(ApiError::bad_request("a move requires exactly one of: `from` with `to`, `leader`, or `unpin`"));
         }
     };
     let is_shown = |it: &v1::PartitionStatus| {

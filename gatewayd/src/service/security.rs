@@ -1,4 +1,4 @@
-//! What protects this node, as it is shown; and the task that follows what the supervisor posts of certificates and the audit log.
+//! Reports this node's security status, and polls the certificates and audit log status that the supervisor publishes.
 
 use crate::auth::Fresh;
 use crate::router::Router;
@@ -13,9 +13,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 const LOOK_INTERVAL: Duration = Duration::from_millis(500);
-/// Equal lines of the audit log are summed up for so many looks.
+/// The number of polls over which identical audit lines are aggregated.
 const SUM_LOOKS: u64 = 20;
-/// A certificate that ends soon is logged after so many: once a day.
+/// The number of polls between warnings about expiring certificates, which amounts to one day.
 const WARNING_LOOKS: u64 = 2 * 86_400;
 
 fn needed_certificate((kind, validity): &(Expiring, Validity)) -> v1::NeededCertificate {
@@ -31,7 +31,7 @@ fn needed_certificate((kind, validity): &(Expiring, Validity)) -> v1::NeededCert
     }
 }
 
-/// All but the sandboxes, which the supervisor tells.
+/// Returns this node's security status, except for the sandbox status, which the supervisor reports.
 pub(crate) fn status(router: &Router) -> v1::Security {
     let (tls, policy) = (&router.peers().tls, router.access.policy(Fresh::Local));
     let node = tls.node();
@@ -54,10 +54,10 @@ pub(crate) fn status(router: &Router) -> v1::Security {
     }
 }
 
-/// Takes the certificates, before any connection is accepted, and spawns the task that takes new ones.
+/// Loads the certificates and spawns the task that reloads them. Call this before accepting any connection.
 ///
 /// # Errors
-/// TLS is on, and there are none.
+/// Returns an error if TLS is enabled but no certificate is available.
 pub(crate) fn start(router: Arc<Router>) -> Result<(), DaemonError> {
     let certificates = inherited(CERTIFICATES_FD).map(Posted::<Certificates>::from);
     let problem = inherited(AUDIT_PROBLEM_FD).map(Posted::<AuditProblem>::from);
@@ -70,13 +70,13 @@ pub(crate) fn start(router: Arc<Router>) -> Result<(), DaemonError> {
             *own.audit.problem.lock() = problem;
         }
         if let Some(Err(why)) = certificates.as_ref().and_then(Posted::read).map(|files| own.peers().tls.take(files)) {
-            tracing::error!("the posted certificate {why}");
+            tracing::error!("the certificate provided by the supervisor {why}");
         }
     };
     look();
     if router.config.tls.mode != TlsMode::Off && router.peers().tls.node().is_none() {
-        // They were being written. The next start finds them.
-        return Err(DaemonError::Failed(ExitCode::Failed, "the supervisor has posted no certificate".into()));
+        // The supervisor was still writing the certificates. The next start will find them.
+        return Err(DaemonError::Failed(ExitCode::Failed, "the supervisor has not provided a certificate".into()));
     }
     crate::auth::follow_users_marker(&router.access);
     tokio::spawn(warn_if_open(router.clone()));
@@ -97,13 +97,13 @@ pub(crate) fn start(router: Arc<Router>) -> Result<(), DaemonError> {
     Ok(())
 }
 
-/// SEC-12
+/// Logs a warning if remote clients can write all keys without credentials (SEC-12).
 async fn warn_if_open(router: Arc<Router>) {
     router.access.known(Fresh::Linearizable).await;
     router.access.known(Fresh::Local).await;
     if status(&router).is_open {
         tracing::warn!(
-            "whoever reaches this node's ports may read and write all keys: docs/users.md says how to close it"
+            "anyone who can reach this node's ports can read and write all keys; see docs/users.md to require authentication"
         );
     }
 }

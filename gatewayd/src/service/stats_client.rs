@@ -18,23 +18,24 @@ use tonic::client::Grpc;
 use tonic::codegen::http::uri::PathAndQuery;
 use tonic::transport::{Channel, Endpoint};
 
-/// Longest wait for an answer.
+/// Maximum time to wait for a response.
 const ANSWER_LIMIT: Duration = Duration::from_millis(900);
-/// The largest answer: all samples of a series, and those of the last hour of many nodes.
+/// Maximum response size, which fits all samples of a series plus the last hour's samples of many nodes.
 const ANSWER_BYTES_MAX: usize = 16 << 20;
 const _: () = assert!(2_160 * SAMPLE_BYTES_MAX * 4 < ANSWER_BYTES_MAX);
 
-/// BFT-14: in BFT mode nobody is asked for what it remembers of others, and an answer has so many bytes and parts at most.
+/// The limits on a response's size and number of parts in BFT mode, where a node is never asked for the statistics of
+/// other nodes (BFT-14).
 const BFT_ANSWER_BYTES_MAX: usize = 3 << 20;
 const BFT_PARTS_MAX: usize = 100_000;
-/// Deeper than any message of an answer.
+/// A nesting depth that exceeds that of any valid response.
 const DEPTH: u32 = 6;
 const _: () = assert!(2_160 * SAMPLE_BYTES_MAX + REST_BYTES_MAX < BFT_ANSWER_BYTES_MAX);
 
-/// The longest part of a slow request: its key has 400 bytes at most, and each step some thirty.
+/// Maximum size of one part of a slow request's trace. Its key takes at most 400 bytes, and each step about 30.
 const SLOW_PART_BYTES_MAX: usize = 2 << 10;
 const SLOW_STEPS_MAX: usize = 64;
-/// The rest of an answer has daemons, rings and replicas.
+/// Maximum size of the rest of a response, which describes daemons, rings and replicas.
 const REST_BYTES_MAX: usize = 256 << 10;
 
 #[derive(Clone)]
@@ -43,18 +44,19 @@ pub(crate) struct Client {
     parts: Parts,
 }
 
-/// Asks a node that is no member yet whether it is closed; `None`: it does not say.
+/// Queries whether a node that is not yet a member requires authentication. Returns `None` if it does not report that.
 pub(crate) async fn is_newcomer_closed(router: &Router, addr: &str) -> Option<bool> {
     let request = v1::VitalsRequest { slow_since_unix_ms: u64::MAX, ..v1::VitalsRequest::default() };
     match ask(&mut client(router, addr, None, false)?, request).await {
         Ok(told) => Some(told.vitals.status?.security?.auth_mode == AuthMode::Closed.as_str()),
-        // To that node this one is a stranger.
+        // That node does not know this one as a member, so a denial means that it requires credentials.
         Err(Silence::Denied) => Some(true),
         Err(_) => None,
     }
 }
 
-/// A client of a node. It connects when it is used, with this node's certificate unless `is_plain`. Without a name any node of the cluster will do.
+/// Creates a client that connects on first use, with this node's certificate unless `is_plain` is set. If `name` is
+/// `None`, any node of the cluster is accepted.
 pub(crate) fn client(router: &Router, addr: &str, name: Option<&str>, is_plain: bool) -> Option<Client> {
     let (peers, node) = (router.shared_peers(), Arc::new((addr.to_owned(), name.map(str::to_owned))));
     let endpoint = Endpoint::from_shared(format!("http://{addr}")).ok()?;
@@ -82,7 +84,7 @@ pub(crate) fn client(router: &Router, addr: &str, name: Option<&str>, is_plain: 
     })
 }
 
-/// Asks all other members now. Returns their names, each with its answer if it gave one.
+/// Queries all other members concurrently. Returns each member's name and its response, if any.
 pub(crate) async fn ask_others(
     router: &Router,
     request: v1::VitalsRequest,
@@ -106,11 +108,11 @@ pub(crate) async fn ask_others(
     futures::future::join_all(answers.collect::<Vec<_>>()).await
 }
 
-/// Why a member has told nothing.
+/// The reason why a node returned no statistics.
 pub(crate) enum Silence {
-    /// It does not know the question.
+    /// The node does not implement the request.
     Unknown,
-    /// It needs credentials.
+    /// The node requires credentials.
     Denied,
     NoAnswer,
 }
@@ -140,7 +142,8 @@ pub(crate) async fn ask(client: &mut Client, request: v1::VitalsRequest) -> Resu
     }
 }
 
-/// Leaves out what no node tells: what is kept, and what is made of it, must not take more memory than that. `None`: nothing is left.
+/// Drops the parts of a response that no correct node would send, which bounds the memory used to store and process it.
+/// Returns `None` if the whole response is invalid.
 fn bounded(mut vitals: v1::VitalsResponse) -> Option<v1::VitalsResponse> {
     let (mut samples, mut slow, mut others) =
         (std::mem::take(&mut vitals.samples), std::mem::take(&mut vitals.slow), std::mem::take(&mut vitals.others));
@@ -155,10 +158,10 @@ fn bounded(mut vitals: v1::VitalsResponse) -> Option<v1::VitalsResponse> {
     Some(v1::VitalsResponse { samples, slow, others, ..vitals })
 }
 
-/// Whether a node can have kept such a sample.
+/// Whether a correct node could have recorded this sample.
 fn is_sound(sample: &v1::Sample) -> bool {
     let first = usize::try_from(sample.first_bucket).unwrap_or(usize::MAX);
     let end = first.saturating_add(sample.write_counts.len());
-    // The last bucket has no bound.
+    // The last bucket has no upper bound.
     end <= BOUNDS_US.len() + 1 && sample.encoded_len() <= SAMPLE_BYTES_MAX
 }

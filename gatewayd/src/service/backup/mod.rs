@@ -1,4 +1,4 @@
-//! Backups and restores, between the messages of the public contract and the state machine's records.
+//! Backup and restore, including the conversion between public API messages and state machine records.
 
 pub mod partitions;
 
@@ -25,7 +25,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
-/// A restore shows in the status after so long at most.
+/// The polling interval, and so the longest delay before a restore appears in the status.
 const LOOK_INTERVAL: Duration = Duration::from_secs(1);
 
 fn to_bytes(number: u128) -> Bytes {
@@ -34,7 +34,7 @@ fn to_bytes(number: u128) -> Bytes {
 
 fn from_bytes(bytes: &[u8], what: &str) -> Result<u128, ApiError> {
     let bytes =
-        bytes.try_into().map_err(|_| ApiError::bad_request(format!("{what} has {} bytes, not 16", bytes.len())))?;
+        bytes.try_into().map_err(|_| ApiError::bad_request(format!("{what} must be 16 bytes long, but has {} bytes", bytes.len())))?;
     Ok(u128::from_be_bytes(bytes))
 }
 
@@ -63,7 +63,7 @@ pub(crate) struct BackupService {
     router: Arc<Router>,
     kv: Arc<KvService>,
     auth: Arc<AuthService>,
-    /// Whether a restore was under way when this node has last looked.
+    /// Whether a restore was in progress at the last check.
     is_restoring: AtomicBool,
     recent_backups: RecentBackups,
 }
@@ -82,8 +82,8 @@ impl BackupService {
     fn to_record(&self, v1::BackupRecord { record, left_ms }: v1::BackupRecord) -> Result<Record, ApiError> {
         Ok(match record {
             Some(Message::Item(item)) => {
-                // The rings of this cluster have to carry it.
-                self.router.check_key(format_args!("a key of the backup"), &item.key)?;
+                // The item must fit in this cluster's rings.
+                self.router.check_key(format_args!("a key in the backup"), &item.key)?;
                 let key = crate::text::display_key(&item.key);
                 self.router.check_value(format_args!("the value of {key} in the backup"), item.value.len() as u64)?;
                 let on_expiry = item.on_expiry.map(|v1::OnExpiry { key, value }| OnExpiry { key, value });
@@ -108,12 +108,12 @@ impl BackupService {
             },
             Some(Message::Retained(it)) => Record::Retention { prefix: it.prefix, history_ms: it.history_ms },
             None => {
-                return Err(ApiError::bad_request("the backup has a record of a kind that this version does not know"));
+                return Err(ApiError::bad_request("the backup contains a record type that this release does not support"));
             }
         })
     }
 
-    /// Pins this node's state, with all writes that were acknowledged before.
+    /// Starts a backup by pinning a state that includes all previously acknowledged writes.
     pub(crate) async fn begin_backup(
         &self,
         who: &Who,
@@ -175,7 +175,7 @@ impl BackupService {
         }
     }
 
-    /// Adds the next records of a backup.
+    /// Restores the next batch of records from a backup.
     pub(crate) async fn restore(
         &self,
         who: &Who,
@@ -186,7 +186,7 @@ impl BackupService {
             return self.check_restore(who, moment, request.records, deadline).await;
         }
         if request.first == 0 {
-            // A session that is opened before the level is logged counts as a write.
+            // Wait for the format level, because a session opened before that is logged counts as a write.
             self.router.status_at_watch_level(Fresh::Linearizable, deadline).await?;
         }
         let policy = self.auth.policy_to_restore(who, moment.policy.clone(), deadline).await?;
@@ -194,17 +194,17 @@ impl BackupService {
         let records = request.records.into_iter().map(|record| self.to_record(record));
         let step = RestoreStep {
             backup: from_bytes(&moment.id, "the backup's id")?,
-            // WATCH-5: the old cluster may have gone on, with revisions that are ahead of its clock.
+            // WATCH-5: the old cluster may have kept running, with revisions that are ahead of its clock.
             above_unix_ms: Revision(moment.revision).unix_ms().saturating_add(since_ms),
             first: request.first,
             records: records.collect::<Result<_, _>>()?,
             is_last: request.last,
         };
-        // ACCESS-4: a step without records shows that the cluster is empty, and keeps it so.
+        // ACCESS-4: a step without records verifies that the cluster is empty and keeps it empty.
         if let Some(policy) = policy {
             let begin = RestoreStep { first: 0, records: Vec::new(), is_last: false, ..step };
             let begun = self.write_restore_step(who, begin, deadline).await?;
-            // One that is whole already is not touched.
+            // Leave the policy alone if the restore is already complete.
             if matches!(begun, (_, Some(OpResult::Restore { is_whole: false, .. }))) {
                 self.auth.change_policy(who, policy).await?;
             }
@@ -217,7 +217,8 @@ impl BackupService {
         }
     }
 
-    /// Applies a step. The state machine first removes what an abandoned restore has left, which may take many entries.
+    /// Applies a restore step. The state machine first removes any data left by an abandoned restore, which may take
+    /// many log entries.
     async fn write_restore_step(
         &self,
         who: &Who,
@@ -232,7 +233,7 @@ impl BackupService {
         }
     }
 
-    /// Checks a backup against this node's settings, so that a restore which cannot end does not begin.
+    /// Checks a backup against this node's limits, to avoid starting a restore that cannot complete.
     async fn check_restore(
         &self,
         who: &Who,
@@ -241,7 +242,7 @@ impl BackupService {
         deadline: Instant,
     ) -> Result<v1::RestoreResponse, ApiError> {
         for record in largest.into_iter().filter(|it| it.record.is_some()) {
-            // The put that follows a key's expiry may make its record larger than key and value.
+            // An `on_expiry` put can make a record larger than its key and value.
             let bytes = mareedb_ipc::wire::encode(&self.to_record(record)?).len() as u64;
             if bytes > self.router.config.limits.request_bytes_max + mareedb_config::MESSAGE_EXTRA_BYTES / 4 {
                 return Err(self.router.too_large("largest record of the backup"));
@@ -250,7 +251,7 @@ impl BackupService {
         let quota = self.router.config.storage.quota_bytes;
         if quota > 0 && moment.data_bytes > quota {
             let why =
-                format!("the backup has {} bytes of keys and values, and the quota is {quota}", moment.data_bytes);
+                format!("the backup contains {} bytes of keys and values, which exceeds the quota of {quota} bytes", moment.data_bytes);
             return Err(step_error(ApiError::new(ErrorCode::QuotaExceeded, why)));
         }
         let keeps_own_users = self.auth.policy_to_restore(who, moment.policy.clone(), deadline).await?.is_none()
@@ -258,7 +259,7 @@ impl BackupService {
         Ok(v1::RestoreResponse { keeps_own_users, ..v1::RestoreResponse::default() })
     }
 
-    /// Ends a restore that is under way.
+    /// Abandons the restore in progress.
     pub(crate) async fn abandon_restore(
         &self,
         who: &Who,
@@ -272,7 +273,7 @@ impl BackupService {
         Ok(v1::AbandonRestoreResponse { records })
     }
 
-    /// Keeps [`Self::is_restoring`] up to date, for ever.
+    /// Keeps [`Self::is_restoring`] up to date. Never returns.
     pub(crate) async fn notice_restores(self: Arc<Self>) {
         loop {
             let status = self.router.replica_status(Fresh::Local, Instant::now() + LOOK_INTERVAL);
@@ -281,11 +282,11 @@ impl BackupService {
                 && self.is_restoring.swap(now, Ordering::Relaxed) != now
             {
                 match now {
-                    true => tracing::warn!("a restore is under way: nothing else is served"),
-                    false => tracing::info!("the restore is whole, or was abandoned"),
+                    true => tracing::warn!("a restore is in progress; no other requests are served"),
+                    false => tracing::info!("the restore has completed or was abandoned"),
                 }
             }
-            // Its end is to show at once.
+            // Poll faster during a restore so that the status shows its completion promptly.
             sleep(LOOK_INTERVAL / if is_restoring == Some(true) { 20 } else { 1 }).await;
         }
     }
@@ -296,12 +297,12 @@ impl BackupService {
     }
 }
 
-/// The error of a restore's step, with a way out that there is during a restore.
+/// Adapts the error of a restore step so that its remedy can be followed during a restore.
 fn step_error(error: ApiError) -> ApiError {
     match error.code {
         _ if error == restoring() => {
-            ApiError::new(ErrorCode::PreconditionFailed, "a restore of another backup is under way")
-                .with_remedy("Finish that one, or end it with: maree-db-cli restore --abandon")
+            ApiError::new(ErrorCode::PreconditionFailed, "a restore of another backup is in progress")
+                .with_remedy("Finish that restore, or abandon it with: maree-db-cli restore --abandon")
         }
         _ if crate::router::is_low_disk(&error) => error.with_remedy("Grow the volumes, and run the restore again."),
         ErrorCode::QuotaExceeded => error.with_remedy("Raise storage.quota_bytes on all nodes, and restart them."),

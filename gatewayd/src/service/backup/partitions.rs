@@ -1,4 +1,5 @@
-//! A backup of partitions: each is pinned on a node that has it, and read as of one revision. Leases and idempotency keys of all come first, then the keys.
+//! Backs up a partitioned cluster. Each partition is pinned on a node that has a replica, and all are read at the same
+//! revision. The leases and idempotency keys of all partitions come first, followed by the keys.
 
 use super::BackupService;
 use crate::auth::Fresh;
@@ -16,15 +17,16 @@ use std::collections::{BTreeSet, VecDeque};
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// The pins that wait for their turn are kept anew after so long.
+/// The interval at which to renew the pins of partitions that are waiting to be read.
 const KEEP_MS: u64 = 60_000;
-/// Time limit of one question to a node.
+/// The timeout of one query to a node.
 const ASK_LIMIT: Duration = Duration::from_secs(2);
-/// More backups than storaged keeps pins for.
+/// The number of recent backups to track, which exceeds the number that storaged keeps pinned.
 const RECENT_MAX: usize = 8;
 
-/// The parts of the backups that began last at this node. Clients of release 0.2.0 do not know that field of the
-/// moment, and do not send it back. If this process restarts, their backup fails as after a lost pin, and they retry it.
+/// The pinned partitions of the backups most recently started on this node. Clients of release 0.2.0 do not know the
+/// `parts` field of `BackupMoment` and do not send it back. If this process restarts, their backup fails as if a pin
+/// were lost, and they retry it.
 #[derive(Default)]
 pub(crate) struct RecentBackups(Mutex<VecDeque<(RandomId, Bytes)>>);
 
@@ -40,7 +42,7 @@ impl RecentBackups {
     }
 }
 
-/// Where a partition is pinned. Clients keep these bytes with the backup.
+/// The location of a pinned partition. Clients store its encoding with the backup.
 #[derive(Serialize, Deserialize)]
 struct Pinned {
     group: GroupId,
@@ -53,22 +55,22 @@ struct Pinned {
 struct Cursor {
     /// Always 0. No cursor of a single partition starts with this byte, so storaged rejects this one without its parts.
     tag: u8,
-    /// Counts through the partitions twice.
+    /// The position within two passes over the partitions.
     step: usize,
-    /// When the pins were last kept, in milliseconds since 1970.
+    /// The time at which the pins were last renewed, in Unix milliseconds.
     kept_ms: u64,
-    /// The partition's own.
+    /// The cursor within the current partition.
     within: Bytes,
 }
 
-/// How far a backup of partitions has got, by what its client sends back.
+/// The progress of a partitioned backup, reconstructed from the state that the client sends back.
 pub struct Progress {
     parts: Vec<Pinned>,
     cursor: Cursor,
 }
 
 impl Progress {
-    /// Decodes the parts of a moment, and a cursor. `None`: no backup has given those.
+    /// Decodes the pinned partitions and a cursor. Returns `None` if they are invalid.
     pub fn decode(parts: &[u8], cursor: &[u8]) -> Option<Progress> {
         let parts: Vec<Pinned> = decode(parts).ok()?;
         let cursor = if cursor.is_empty() { Cursor::default() } else { decode(cursor).ok()? };
@@ -79,7 +81,8 @@ impl Progress {
         &self.parts[self.cursor.step % self.parts.len()]
     }
 
-    /// Goes on behind a page of the present partition, which has given `next`. Returns the new cursor; `None`: the backup is whole.
+    /// Advances past a page of the current partition, whose own cursor is now `next`. Returns the new cursor, or `None`
+    /// if the backup is complete.
     pub fn advance(&mut self, next: Option<Bytes>) -> Option<Bytes> {
         let (count, cursor) = (self.parts.len(), &mut self.cursor);
         let are_keys = |step| step >= count || count == 1;
@@ -96,12 +99,12 @@ impl Progress {
 }
 
 impl BackupService {
-    /// Pins all partitions. Returns the moment of the whole, and where its parts are.
+    /// Pins all partitions. Returns the moment of the whole backup and the encoded locations of the pins.
     pub(super) async fn pin_parts(&self, deadline: Instant) -> Result<(BackupMoment, Bytes), ApiError> {
         let (backup, all) = (RandomId::draw(), [Default::default()]);
         let revision = self.router.common_revision(&all, deadline).await?;
         let pin = |part: Part| async move {
-            // The replica that is asked has the revision then.
+            // A linearizable read ensures that the queried replica has reached the revision.
             self.router.status_of(&part, Fresh::Linearizable, deadline).await?;
             let (group, epoch, node) =
                 (part.group, part.range.epoch, self.router.node_for(part.group).ok_or_else(outdated)?);
@@ -122,7 +125,7 @@ impl BackupService {
         Ok((BackupMoment { pin: backup, revision, clock_ms: 0, data_bytes }, parts))
     }
 
-    /// The next records, and the cursor behind them unless they are the last ones.
+    /// Returns the next records and, unless they are the last ones, the cursor that follows them.
     pub(super) async fn read_parts(
         &self,
         parts: &[u8],
@@ -130,7 +133,7 @@ impl BackupService {
         deadline: Instant,
     ) -> Result<(Vec<Record>, Option<Bytes>), ApiError> {
         let mut progress = Progress::decode(parts, cursor)
-            .ok_or_else(|| ApiError::bad_request("the moment or the cursor is none that this backup has given"))?;
+            .ok_or_else(|| ApiError::bad_request("invalid moment or cursor: send the values returned for this backup unchanged"))?;
         if wall_ms().abs_diff(progress.cursor.kept_ms) > KEEP_MS {
             self.keep_pins(&progress.parts).await;
             progress.cursor.kept_ms = wall_ms();
@@ -148,13 +151,13 @@ impl BackupService {
             min_index: 0,
             question: Question::KeepBackup { backup: parts[0].moment.pin },
         };
-        // A pin that is lost shows when it is read.
+        // Errors are ignored, because a lost pin is detected when it is read.
         let asked: Vec<_> =
             nodes.into_iter().map(|node| self.router.ask_node(node, inquiry.clone(), false, until)).collect();
         futures::future::join_all(asked).await;
     }
 
-    /// Reads from the pin, or, if its node does not answer, from the history of another replica.
+    /// Reads a page from the pinned replica or, if its node does not respond, from the history of another replica.
     async fn read_part(
         &self,
         part: &Pinned,
@@ -164,14 +167,14 @@ impl BackupService {
         let question = Question::Backup { moment: part.moment, cursor: cursor.clone() };
         let inquiry = Inquiry { group: part.group, epoch: part.epoch, min_index: 0, question };
         let mut error =
-            ApiError::new(ErrorCode::NotReady, format!("no replica of partition {} can be asked", part.group.0));
+            ApiError::new(ErrorCode::NotReady, format!("no replica of partition {} is reachable", part.group.0));
         let mut may_come_back =
             self.router.view().is_some_and(|view| view.members.iter().any(|it| it.id == part.node && it.online));
         for node in [Some(part.node), self.router.node_for(part.group)].into_iter().flatten() {
             match self.router.ask_node(node, inquiry.clone(), false, deadline.min(Instant::now() + ASK_LIMIT)).await {
                 Ok(Answer::Backup(records, next)) => return Ok((records, next)),
                 Ok(_) => return Err(unexpected_answer()),
-                // The pin's node may answer the next time, with what no other one has.
+                // The pinned node has data that this replica does not, and it may respond to a retry.
                 Err(InquiryError::PinLost | InquiryError::Read(ReadError::Compacted { .. }))
                     if node != part.node && may_come_back => {}
                 Err(why) => {

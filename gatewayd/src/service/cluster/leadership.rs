@@ -1,4 +1,4 @@
-//! Transfers of leadership.
+//! Leadership transfer.
 
 use super::ClusterAdmin;
 use super::members::no_member;
@@ -15,17 +15,21 @@ use std::sync::Arc;
 use tokio::time::{Instant, timeout_at};
 
 impl ClusterAdmin {
-    /// Transfers leadership of all groups without a row to the member with this name; empty: of the groups of the meta group's leader, to a member that
-    /// it chooses. Returns the new leader's name once this node's view shows it.
+    /// Transfers leadership of all groups that have no partition record to the named member. If `name` is empty, the
+    /// meta group's leader transfers its groups to a member of its choice. Returns the new leader's name once this
+    /// node's view shows it.
     ///
     /// # Errors
-    /// NOT_FOUND: no member has the name. PRECONDITION_FAILED: there is no other member, or this one never takes over. NOT_READY: no member could take over by `deadline`. NO_QUORUM:
-    /// nobody leads, or the leader cannot be reached. OUTCOME_UNKNOWN: not seen by `deadline`, or one of several leaders has refused.
+    /// - NOT_FOUND if no member has this name.
+    /// - PRECONDITION_FAILED if there is no other member, or the target is not eligible to lead.
+    /// - NOT_READY if no member could take over by `deadline`.
+    /// - NO_QUORUM if there is no leader, or the leader is unreachable.
+    /// - OUTCOME_UNKNOWN if the transfer was not observed by `deadline`, or one of several leaders rejected it.
     pub async fn transfer_to(&self, name: &str, deadline: Instant) -> Result<String, ApiError> {
         if self.router.is_bft() {
-            let why = "in BFT mode nobody leads: the validators take turns to propose";
+            let why = "BFT mode has no leader: the validators take turns proposing blocks";
             return Err(ApiError::new(ErrorCode::PreconditionFailed, why)
-                .with_remedy("There is nothing to do. A node can be stopped after: maree-db-cli cluster drain NAME."));
+                .with_remedy("No transfer is needed. Before you stop a node, run: maree-db-cli cluster drain NAME"));
         }
         self.router.permit(self.router.pauses.connection(), deadline).map_err(AttemptError::into_api_error)?;
         let view = self.router.view().filter(|view| !view.groups.is_empty());
@@ -42,12 +46,12 @@ impl ClusterAdmin {
             return self.hand_over_to(to.id, all, BTreeSet::new(), deadline).await;
         }
         if view.members.len() < 2 {
-            let alone = "the cluster has no other member that could lead";
+            let alone = "the cluster has no other member to transfer leadership to";
             return Err(ApiError::new(ErrorCode::PreconditionFailed, alone)
-                .with_remedy("No other node could lead: there is nothing to do."));
+                .with_remedy("A single-node cluster needs no leadership transfer."));
         }
         if self.are_followers_quarantined(&view) {
-            let why = "the copies of all other voters are in quarantine, and lead nothing";
+            let why = "no other voter can become leader: all of them have a replica in quarantine";
             return Err(ApiError::new(ErrorCode::PreconditionFailed, why).with_remedy(HEALS));
         }
         let (view, leader, successor) = self.hand_over_to_any(deadline).await?;
@@ -55,7 +59,7 @@ impl ClusterAdmin {
         let led = led.filter(|group| group.leader == Some(leader) && group.partition.is_none());
         let led = led.map(|group| group.id).collect();
         let to = view.member_named(&successor).ok_or_else(|| {
-            let what = format!("leadership goes to '{successor}', whom this node does not know");
+            let what = format!("leadership is being transferred to '{successor}', which is unknown to this node");
             ApiError::new(ErrorCode::OutcomeUnknown, what).with_remedy(REMEDY)
         })?;
         self.hand_over_to(to.id, led, BTreeSet::from([leader]), deadline).await
@@ -68,16 +72,18 @@ impl ClusterAdmin {
         followers.clone().next().is_some() && followers.all(|it| self.router.is_quarantined(it.id))
     }
 
-    /// As [`why_never`], for a member that has a copy in quarantine.
+    /// Returns the reason and remedy if a member cannot lead because it has a quarantined replica. See also
+    /// [`ineligibility`].
     fn in_quarantine(&self, member: &MemberView) -> Option<(String, String)> {
         self.router.is_quarantined(member.id).then(|| {
-            let why = format!("the copy on {} is in quarantine, and leads nothing", member.name);
+            let why = format!("{} cannot become leader: its replica is in quarantine", member.name);
             (why, HEALS.to_owned())
         })
     }
 
-    /// Asks the meta group's leader to hand over to a member that it chooses; returns the view, that leader and the member's name. Between
-    /// two leaders there is none for a moment, or this node still names the old one.
+    /// Requests that the meta group's leader transfer leadership to a member of its choice. Returns the view, that
+    /// leader and the successor's name. Retries, because during a leader change the view briefly shows no leader or the
+    /// old one.
     async fn hand_over_to_any(&self, deadline: Instant) -> Result<(Arc<ClusterView>, NodeId, String), ApiError> {
         loop {
             let mut why = self.router.no_group();
@@ -102,7 +108,7 @@ impl ClusterAdmin {
         }
     }
 
-    /// Waits until one node leads these groups. Leaders that are not among `asked` are asked to hand over to it.
+    /// Waits until `to` leads all of `groups`. Requests a transfer from each current leader that is not in `requested`.
     async fn hand_over_to(
         &self,
         to: NodeId,
@@ -122,11 +128,11 @@ impl ClusterAdmin {
             if let Some(leader) = leader {
                 match self.ask_to_hand_over(&view, leader, Some(to), deadline).await {
                     Err(AttemptError::Final(error)) if asked.is_empty() => return Err(error),
-                    // Others were asked before, and may have handed over.
+                    // Other leaders received the request earlier and may have transferred their groups.
                     Err(AttemptError::Final(error)) => {
                         return Err(unconfirmed(&view, first, to, &error.message));
                     }
-                    // It cannot be reached, or leads nothing any more: the view will show who does.
+                    // The node is unreachable or no longer a leader. A later view will show the new leader.
                     Err(not_asked @ (AttemptError::NotProposed(..) | AttemptError::NotApplied { .. })) => {
                         why = not_asked;
                     }
@@ -139,14 +145,14 @@ impl ClusterAdmin {
                 return Err(if asked.is_empty() {
                     given_up(why)
                 } else {
-                    unconfirmed(&view, first, to, "timeout_ms is over")
+                    unconfirmed(&view, first, to, "the request timed out (timeout_ms)")
                 });
             }
             self.router.wait_to_retry(RETRY_DELAY, deadline).await;
         }
     }
 
-    /// Asks a leader to hand over its groups; returns the name of the new one, if it is known.
+    /// Requests that a leader transfer its groups. Returns the new leader's name, if known.
     async fn ask_to_hand_over(
         &self,
         view: &ClusterView,
@@ -177,27 +183,28 @@ impl ClusterAdmin {
     }
 }
 
-/// Why a member does not take over however long one waits, with the way out.
+/// Returns the reason and remedy if a member cannot become leader, however long the caller waits.
 fn why_never(view: &ClusterView, member: &MemberView) -> Option<(String, String)> {
     let name = &member.name;
     if member.draining {
         Some((
-            format!("{name} is drained, and leads nothing until that is taken back"),
-            format!("maree-db-cli cluster undrain {name}, or restart it."),
+            format!("{name} is drained and cannot become leader"),
+            format!("Run maree-db-cli cluster undrain {name}, or restart the node."),
         ))
     } else if member.leaving {
-        Some((format!("{name} is being removed"), "Name another member: maree-db-cli cluster status.".to_owned()))
+        Some((format!("{name} is being removed"), "Choose another member from maree-db-cli cluster status.".to_owned()))
     } else if !member.voter && view.members.iter().any(|member| member.voter) {
         Some((
-            format!("{name} is a learner: only voters lead"),
-            "Name a follower: maree-db-cli cluster status.".to_owned(),
+            format!("{name} is a learner, and only voters can become leader"),
+            "Choose a follower from maree-db-cli cluster status.".to_owned(),
         ))
     } else {
         None
     }
 }
 
-/// Whether a member that could not take over may do so in a moment: it has just started, or lacks the last entries.
+/// Whether a member that could not take over may be able to soon, because it has just started or is missing the latest
+/// entries.
 fn may_take_over(view: &ClusterView, leader: NodeId, to: Option<NodeId>) -> bool {
     view.members.iter().any(|member| {
         member.id != leader
@@ -208,7 +215,7 @@ fn may_take_over(view: &ClusterView, leader: NodeId, to: Option<NodeId>) -> bool
     })
 }
 
-/// The error if no member takes over.
+/// Builds the error for a transfer in which no member took over.
 fn given_up(why: AttemptError) -> ApiError {
     let error = why.into_api_error();
     if error.code == ErrorCode::NotReady {
@@ -219,20 +226,20 @@ fn given_up(why: AttemptError) -> ApiError {
     error
 }
 
-/// Remedy of a quarantine.
-const HEALS: &str = "maree-db-cli tamperlock status shows how it heals.";
+/// The remedy for a transfer that a quarantine prevents.
+const HEALS: &str = "To follow the recovery, run: maree-db-cli tamperlock status";
 
-/// Remedy of errors after which leadership may still move.
-const REMEDY: &str = "See who leads (maree-db-cli cluster status), and ask again if it is not who should.";
+/// The remedy for errors after which the transfer may still complete.
+const REMEDY: &str = "Check the current leader with maree-db-cli cluster status, and retry if it is not the intended one.";
 
-/// The error for a transfer that is not seen yet: it may still come about.
+/// Builds the error for a transfer that has not been observed yet but may still complete.
 fn unconfirmed(view: &ClusterView, group: &GroupView, to: NodeId, why: &str) -> ApiError {
     let (group, to) = (group.id, member_name(view, to));
-    let what = format!("leadership of {group} has not come to {to}: {why}");
+    let what = format!("the leadership transfer of {group} to {to} is not confirmed: {why}");
     ApiError::new(ErrorCode::OutcomeUnknown, what).with_remedy(REMEDY)
 }
 
-/// The groups that `to` does not lead.
+/// Returns the groups that `to` does not lead.
 fn led_elsewhere<'a>(view: &'a ClusterView, groups: &[GroupId], to: NodeId) -> Vec<&'a GroupView> {
     let groups = view.groups.iter().filter(|group| groups.contains(&group.id));
     groups.filter(|group| group.leader != Some(to)).collect()
@@ -258,7 +265,7 @@ mod tests {
             [(BTreeSet::new(), ErrorCode::NotReady), (BTreeSet::from([NodeId(2)]), ErrorCode::OutcomeUnknown)]
         {
             let mut node = TestNode::new(Config::default());
-            // Otherwise it is asked again, since it may be about to start.
+            // The target must be offline. Otherwise the request is retried, because the node may be starting.
             let mut view = view(2, 1);
             view.members[2].online = false;
             node.consensus_sends(&FromConsensus::View(Box::new(view)));
@@ -273,11 +280,11 @@ mod tests {
                 ToConsensus::Admin { call, .. } => call,
                 other => panic!("{other:?}"),
             };
-            let result = Err(ConsensusError::Refused("nobody is fit".into()));
+            let result = Err(ConsensusError::Refused("no eligible member".into()));
             node.consensus_sends(&FromConsensus::Admin { call, result });
             let error = transfer.await.unwrap_err();
             assert_eq!(error.code, code, "{error}");
-            assert!(error.message.contains("nobody is fit"), "{error}");
+            assert!(error.message.contains("no eligible member"), "{error}");
         }
     }
 

@@ -1,4 +1,4 @@
-//! Changes of the members: the node that leads the cluster carries them out. And drains, which concern one node.
+//! Membership changes, which the cluster leader executes, and drains, which affect a single node.
 
 use super::{ClusterAdmin, precondition};
 use crate::auth::{Fresh, Need, Policy, Who};
@@ -21,13 +21,14 @@ use mareedb_ipc::wire::{META_GROUP, NodeId};
 use std::time::Duration;
 use tokio::time::{Instant, timeout_at};
 
-/// Nodes report three times a second that they are drained.
+/// The time for a drain to become visible. Nodes report their drain state three times per second.
 const REPORTED: Duration = Duration::from_millis(700);
 
 const NO_QUORUM_REMEDY: &str =
-    "Start the members that are down. If most members have lost their data for good: docs/runbooks/lost-majority.md.";
+    "Start the members that are down. If a majority has permanently lost its data, see docs/runbooks/lost-majority.md.";
 
-/// The leader checks the levels of all members. An older one compares them with its own level, and would report success.
+/// Checks that the leader supports this release's format level. A leader compares the members' levels with its own, so
+/// an older leader would wrongly report success.
 fn check_leader_can_finalize(view: &ClusterView, leader: NodeId) -> Result<(), AttemptError> {
     let Some(level) = view.member(leader).and_then(|leader| leader.known_level) else {
         return Err(AttemptError::NotProposed(ErrorCode::NotReady, "the leader's release is not known yet".into()));
@@ -37,7 +38,7 @@ fn check_leader_can_finalize(view: &ClusterView, leader: NodeId) -> Result<(), A
     }
     let older = view.members.iter().filter(|member| member.known_level.is_some_and(|level| level < LEVEL));
     let names: Vec<&str> = older.map(|member| member.name.as_str()).collect();
-    let why = format!("the upgrade cannot be finished while an older release runs on {}", names.join(", "));
+    let why = format!("the upgrade cannot be finalized while an older release runs on {}", names.join(", "));
     let error = ApiError::new(ErrorCode::PreconditionFailed, why);
     Err(AttemptError::Final(error.with_remedy("Upgrade all nodes first.")))
 }
@@ -52,13 +53,13 @@ fn api_error(error: MembersError) -> ApiError {
     ApiError::new(code, error.message).with_remedy(error.remedy)
 }
 
-/// The error for a name that no member has.
+/// Builds the error for an unknown member name.
 pub(crate) fn no_member(name: &str) -> ApiError {
-    ApiError::new(ErrorCode::NotFound, format!("no member is called '{name}'"))
-        .with_remedy("maree-db-cli cluster status names the members.")
+    ApiError::new(ErrorCode::NotFound, format!("no member is named '{name}'"))
+        .with_remedy("To list the members, run: maree-db-cli cluster status")
 }
 
-/// Refuses an address that no node can have, before anybody tries to reach it.
+/// Rejects a malformed address before any node tries to connect to it.
 fn check_addr(action: &MembersAction) -> Result<(), ApiError> {
     let MembersAction::Add { addr, .. } = action else {
         return Ok(());
@@ -70,7 +71,7 @@ fn check_addr(action: &MembersAction) -> Result<(), ApiError> {
         return Ok(());
     }
     Err(ApiError::bad_request(format!(
-        "addr is '{addr}': HOST:PORT of the node for peers is wanted, for example 192.168.1.13:7001"
+        "invalid addr '{addr}': expected the node's peer address as HOST:PORT, for example 192.168.1.13:7001"
     )))
 }
 
@@ -92,16 +93,16 @@ fn to_response(jobs: Vec<Job>) -> v1::JobsResponse {
     v1::JobsResponse { jobs: jobs.into_iter().map(job).collect() }
 }
 
-/// The refusal that says that a change has been made, if it comes after an attempt without an answer; `None`: none does. `view`: from before the first
-/// attempt, since what was so then is nobody's work.
+/// Returns the rejection, if any, which proves on a retry that an earlier attempt without a response succeeded. `view`
+/// must predate the first attempt, so that an existing state is not mistaken for the result of this request.
 fn refusal_when_done(action: &MembersAction, view: Option<&ClusterView>) -> Option<RefusalKind> {
     let members = &view?.members;
     match action {
         MembersAction::Add { addr, replaces, .. } => {
-            // A lost member's successor may come to the same address.
+            // The replacement for a lost member may reuse its address.
             let is_new = members.iter().all(|member| {
                 let is_lost = member.name == *replaces && !member.online;
-                // One without a vote may get one.
+                // A learner may be promoted to voter.
                 member.addr != *addr || member.joining || !member.voter || is_lost
             });
             is_new.then_some(RefusalKind::IsMember)
@@ -115,10 +116,11 @@ fn refusal_when_done(action: &MembersAction, view: Option<&ClusterView>) -> Opti
 }
 
 impl ClusterAdmin {
-    /// Asks the node that leads the cluster, again until it gives a final answer. Asked twice, the same is begun once.
+    /// Sends a change to the cluster leader and retries until the response is final. A retry does not start the change
+    /// twice.
     ///
     /// # Errors
-    /// The request is malformed, the change is refused, or nobody leads until `deadline`.
+    /// Returns an error if the request is malformed, the change is rejected, or there is no leader by `deadline`.
     pub async fn change_members(
         &self,
         who: &Who,
@@ -131,25 +133,25 @@ impl ClusterAdmin {
         }
         let mut request = MembersRequest { by: who.does(&action), wait_ms: 0, action };
         let when_done = refusal_when_done(&request.action, self.router.view().as_deref());
-        // Whether an attempt without an answer may have begun it.
+        // Whether an attempt that got no response may have started the change.
         let mut uncertain = false;
         loop {
             let left = deadline.saturating_duration_since(Instant::now());
-            // The rest is for the reply, which says what it has waited for.
+            // Leave time for the reply, which reports what the leader was waiting for.
             let wait = left.min(FORWARD_LIMIT) * 3 / 4;
             request.wait_ms = u32::try_from(wait.as_millis()).unwrap_or(u32::MAX);
             let why = match self.ask_leader(&request, deadline).await {
                 Ok(Ok(jobs)) => return Ok(to_response(jobs)),
-                // That attempt has begun it, and it is done already.
+                // An earlier attempt started the change, and it has already completed.
                 Ok(Err(error)) if uncertain && Some(error.kind) == when_done => {
                     return Ok(to_response(Vec::new()));
                 }
                 Ok(Err(error)) if !matches!(error.kind, RefusalKind::NotLeader | RefusalKind::NotReady) => {
-                    // That attempt may have made it, before somebody else's change.
+                    // An earlier attempt may have succeeded before a concurrent change replaced the policy.
                     if uncertain && matches!(request.action, MembersAction::SetPolicy { .. }) {
                         return Err(ApiError::new(
                             ErrorCode::OutcomeUnknown,
-                            "an attempt had no answer, and the users were changed meanwhile",
+                            "the change may have been applied: an attempt got no response, and the auth policy has changed since",
                         ));
                     }
                     return Err(api_error(error));
@@ -162,12 +164,12 @@ impl ClusterAdmin {
                 }
             };
             self.router.wait_to_retry(RETRY_DELAY, deadline).await;
-            // ACCESS-2: the permission may have ended while the request waited.
+            // ACCESS-2: the permission may have been revoked while the request was waiting.
             let power = if request.action == MembersAction::Jobs { Power::Monitor } else { Power::Operator };
             let denied = self.router.allow(who, power.as_str(), Need::Power(power), Fresh::Local, deadline).await.err();
             if Instant::now() >= deadline || denied.is_some() {
-                let what = "no answer in time; the change may have begun";
-                let jobs = "maree-db-cli cluster jobs shows what is under way. The same command can be repeated.";
+                let what = "no response was received in time; the change may have started";
+                let jobs = "Check for changes in progress with maree-db-cli cluster jobs. It is safe to retry the command.";
                 return Err(if uncertain && request.action != MembersAction::Jobs {
                     ApiError::new(ErrorCode::OutcomeUnknown, what).with_remedy(jobs)
                 } else {
@@ -202,10 +204,11 @@ impl ClusterAdmin {
         reply.unwrap_or(Err(AttemptError::Uncertain))
     }
 
-    /// Drains a member, or takes that back, and waits until this node's view shows it: it leads nothing then. `dry_run`: only checks.
+    /// Drains or undrains a member and waits until this node's view shows the result. A drained member leads no group.
+    /// With `dry_run`, only the preconditions are checked.
     ///
     /// # Errors
-    /// There is no such member, it does not answer, or the others could not go on without it.
+    /// Returns an error if the member is unknown, does not respond, or is needed for a quorum.
     pub async fn drain(&self, name: &str, drains: bool, dry_run: bool, deadline: Instant) -> Result<(), ApiError> {
         let view = self.router.view().filter(|view| !view.members.is_empty());
         let view = view.ok_or_else(|| self.router.not_ready())?;
@@ -214,30 +217,30 @@ impl ClusterAdmin {
         let knows_voters = |group: &GroupView| group.replicas.iter().any(|(.., votes)| *votes);
         if self.router.is_bft() && !dry_run && view.me.id != Some(id) {
             let why =
-                format!("in BFT mode a node takes orders from its own operator alone, and this is {}", view.me.name);
+                format!("in BFT mode a node accepts commands only from its own operator, and this node is {}", view.me.name);
             return Err(ApiError::new(ErrorCode::Forbidden, why).with_remedy(format!("Run the command on {name}.")));
         }
         if drains && !((view.groups.len() > 1 || view.bft.is_some()) && view.groups.iter().all(knows_voters)) {
-            let why = format!("{} does not know yet who votes", view.me.name);
-            return Err(ApiError::new(ErrorCode::NotReady, why).with_remedy("Ask another node."));
+            let why = format!("{} does not know the voters yet", view.me.name);
+            return Err(ApiError::new(ErrorCode::NotReady, why).with_remedy("Retry on another node."));
         }
         if drains && let Some(why) = self.why_needed(&view, id, LAGGING_MS) {
             return Err(
                 ApiError::new(ErrorCode::PreconditionFailed, why).with_remedy(
-                    "Start the members that are down first, undrain those that are drained, and wait for those that catch up or are rebuilt.",
+                    "First start the members that are down, undrain those that are drained, and wait for those that are catching up or being rebuilt.",
                 ),
             );
         }
-        // Another node may be at its address by now.
+        // Do not contact an offline member, because another node may have its address by now.
         if !member.online {
-            let why = format!("{name} does not answer {}, and leads nothing", view.me.name);
+            let why = format!("{name} is not reachable from {} and is not a leader", view.me.name);
             return Err(ApiError::new(ErrorCode::PreconditionFailed, why)
-                .with_remedy("It can be stopped as it is. A restart ends a drain."));
+                .with_remedy("The node can be stopped without a drain. Restarting a node undrains it."));
         }
         if dry_run {
             return Ok(());
         }
-        // Afterwards it is looked at once more.
+        // Leave time for `confirm_drain`.
         let latest = if drains { deadline - REPORTED } else { deadline };
         loop {
             let asked = self.set_drained(&view, member, drains, deadline).await;
@@ -254,11 +257,11 @@ impl ClusterAdmin {
             }
             if Instant::now() >= latest {
                 let why = match asked {
-                    Ok(()) => format!("{name} still leads"),
+                    Ok(()) => format!("{name} is still a leader"),
                     Err(error) => error.into_api_error().message,
                 };
                 return Err(ApiError::new(ErrorCode::NotReady, why)
-                    .with_remedy("See maree-db-cli cluster status, and try again."));
+                    .with_remedy("Check maree-db-cli cluster status, then try again."));
             }
             self.router.wait_to_retry(RETRY_DELAY, deadline).await;
         }
@@ -280,25 +283,26 @@ impl ClusterAdmin {
         asked.await.map(drop)
     }
 
-    /// Takes a drain back if others were drained at the same moment, and too few are left. Each of two such drains is shown by then to who waits for the
-    /// other one.
+    /// Reverts a drain if concurrent drains have left too few members. The delay ensures that each of two concurrent
+    /// drains sees the other.
     async fn stay_drained(&self, view: &ClusterView, member: &MemberView, deadline: Instant) -> Result<(), ApiError> {
         tokio::time::sleep(REPORTED).await;
-        // Lag does not count any more: a node that takes a partition over has some for a moment.
+        // Ignore lag here, because a node that takes over a partition lags briefly.
         let Some(why) = self.router.view().and_then(|now| self.why_needed(&now, member.id, u64::MAX)) else {
             return Ok(());
         };
         let taken_back = self.set_drained(view, member, false, deadline).await;
         let remedy = match taken_back {
             Ok(()) => {
-                "Another one was drained, or went down, at the same moment. Drain one after the other.".to_owned()
+                "Another member was drained or went down at the same time. Drain one member at a time.".to_owned()
             }
-            Err(_) => format!("It is drained all the same: maree-db-cli cluster undrain {}.", member.name),
+            Err(_) => format!("The drain could not be reverted. Run: maree-db-cli cluster undrain {}", member.name),
         };
         Err(ApiError::new(ErrorCode::PreconditionFailed, why).with_remedy(remedy))
     }
 
-    /// Why the others cannot go on without a member; `None`: they can. One that lags by more than `lag_ms_max` does not count.
+    /// Returns the reason why a member is needed for a quorum, or `None` if it is not. Members that lag by more than
+    /// `lag_ms_max` do not count towards the quorum.
     fn why_needed(&self, view: &ClusterView, id: NodeId, lag_ms_max: u64) -> Option<String> {
         let hindrance = |member: &MemberView| {
             let is_sound = view
@@ -311,7 +315,7 @@ impl ClusterAdmin {
                 _ if member.draining => "is drained",
                 _ if member.leaving => "is being removed",
                 _ if self.router.is_quarantined(member.id) => "is in quarantine",
-                _ if !is_sound || member.lag_ms.is_some_and(|lag| lag > lag_ms_max) => "is behind",
+                _ if !is_sound || member.lag_ms.is_some_and(|lag| lag > lag_ms_max) => "is lagging",
                 _ => return None,
             })
         };
@@ -327,10 +331,11 @@ impl ClusterAdmin {
         let others = others.filter_map(|(_, node, _)| view.member(*node));
         details.extend(others.filter_map(|member| Some(format!("{} {}", member.name, hindrance(member)?))));
         let name = view.member(id).map_or("it", |member| member.name.as_str());
-        Some(format!("without {name} too few members could acknowledge writes ({})", details.join("; ")))
+        Some(format!("without {name}, too few members would remain for a write quorum ({})", details.join("; ")))
     }
 
-    /// In BFT mode each node has its own users, and gets all keys. So a closed node approves only a new node that is closed, too.
+    /// Checks that a joining node requires authentication if this node does. This matters in BFT mode, where each node
+    /// has its own users but receives all keys.
     async fn check_newcomer_is_closed(&self, addr: &str, deadline: Instant) -> Result<(), ApiError> {
         if !self.router.is_bft() || Policy::decode(self.router.newest_policy(deadline).await?).mode != AuthMode::Closed
         {
@@ -339,11 +344,11 @@ impl ClusterAdmin {
         let what = match is_newcomer_closed(&self.router, addr).await {
             Some(true) => return Ok(()),
             Some(false) => "would serve all keys without credentials",
-            None => "does not say whether it needs credentials",
+            None => "did not report whether it requires credentials",
         };
         Err(precondition(
-            format!("this node is closed, and the node at {addr} {what}: in BFT mode each node has its own users"),
-            "Start that node and close it first, on its machine: maree-db-cli user add, and maree-db-cli auth close. Nothing was approved.",
+            format!("this node requires authentication, but the node at {addr} {what}; in BFT mode each node has its own users"),
+            "Nothing was approved. Start that node, run maree-db-cli user add and maree-db-cli auth close on its machine, then retry.",
         ))
     }
 }
@@ -374,7 +379,7 @@ mod tests {
         let when_done = |action| refusal_when_done(&action, Some(&view));
         let remove = |name: &str| MembersAction::Remove { name: name.into(), force: true };
         assert_eq!(when_done(remove("node2")), Some(RefusalKind::NotFound));
-        assert_eq!(when_done(remove("nodel")), None, "a slip of the pen");
+        assert_eq!(when_done(remove("nodel")), None, "the name is misspelled");
         let add = |addr: &str, replaces: &str| MembersAction::Add {
             addr: addr.into(),
             replaces: replaces.into(),
@@ -383,7 +388,7 @@ mod tests {
         let done = Some(RefusalKind::IsMember);
         assert_eq!(when_done(add("127.0.0.9:1", "")), done);
         assert_eq!(when_done(add("127.0.0.2:1", "")), None);
-        assert_eq!(when_done(add("127.0.0.2:1", "node2")), None, "it is online");
+        assert_eq!(when_done(add("127.0.0.2:1", "node2")), None, "the replaced member is online");
         let mut lost = view.clone();
         for member in &mut lost.members {
             member.online = false;

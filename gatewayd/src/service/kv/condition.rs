@@ -1,4 +1,4 @@
-//! Conditions for writes of one key (If-Match, If-None-Match): revisions that its last change must have, or must not have.
+//! Conditions on the modification revision for single-key writes (If-Match and If-None-Match).
 
 use super::Router;
 use crate::text::display_key;
@@ -6,17 +6,17 @@ use bytes::Bytes;
 use mareedb_api::{ApiError, ErrorCode};
 use mareedb_ipc::wire::lasting::command::{Compare, CompareOp, CompareTarget};
 
-/// Versions of a key.
+/// A set of versions of a key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Versions {
-    /// Any, as long as the key exists.
+    /// Any version, provided that the key exists.
     Any,
-    /// Those with these revisions; 0: the key is absent.
+    /// The versions with these revisions. Revision 0 stands for an absent key.
     Of(Vec<u64>),
 }
 
 impl Versions {
-    /// Whether a key at this revision matches; 0: it is absent.
+    /// Whether a key at this revision matches. Revision 0 stands for an absent key.
     pub fn matches(&self, revision: u64) -> bool {
         match self {
             Versions::Any => revision != 0,
@@ -25,7 +25,7 @@ impl Versions {
     }
 }
 
-/// What has to hold for a write.
+/// The precondition of a write.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Condition {
     /// The key has one of these versions.
@@ -35,7 +35,7 @@ pub struct Condition {
 }
 
 impl Condition {
-    /// From the fields of the contract's messages.
+    /// Creates a condition from the fields of an API request.
     pub(super) fn of(if_absent: bool, if_mod_revision: Option<u64>) -> Condition {
         Condition {
             if_match: if_mod_revision.map(|revision| Versions::Of(vec![revision])),
@@ -43,17 +43,17 @@ impl Condition {
         }
     }
 
-    /// Refuses what can never hold, or is too long.
+    /// Rejects a condition that can never hold or that lists too many revisions.
     pub(super) fn check(&self, router: &Router) -> Result<(), ApiError> {
         if self.if_match.is_some() && self.if_none_match == Some(Versions::Any) {
-            return Err(ApiError::bad_request("a key cannot be absent and have a revision: give one condition"));
+            return Err(ApiError::bad_request("a key cannot both be absent and have a revision; specify only one condition"));
         }
-        // A client that lists revisions has seen them, and none comes back; but the key can be absent again.
+        // A key never returns to a revision that the client has seen, but it can become absent again.
         if let Some(Versions::Of(revisions)) = &self.if_match
             && revisions.len() > 1
             && revisions.contains(&0)
         {
-            let what = "0, an absent key, is a condition of its own: not among revisions";
+            let what = "revision 0 means that the key is absent and cannot be combined with other revisions";
             return Err(ApiError::bad_request(what));
         }
         let max = router.config.limits.txn_operations_max;
@@ -62,15 +62,15 @@ impl Condition {
                 && revisions.len() as u64 > max
             {
                 let count = revisions.len();
-                let what = format!("the condition has {count} revisions, at most {max}");
+                let what = format!("the condition lists {count} revisions, but the limit is {max}");
                 return Err(ApiError::bad_request(what));
             }
         }
         Ok(())
     }
 
-    /// The condition as comparisons. Of several revisions that the key may have each is compared, for the fingerprint: they never hold all
-    /// at once.
+    /// Converts the condition to comparisons. Several If-Match revisions yield one comparison each. Those can never all
+    /// hold, and are used only for the fingerprint.
     pub(super) fn compares(&self, key: &Bytes) -> Vec<Compare> {
         let compare = |target, op| Compare { key: key.clone(), target, op };
         let revision = |op| move |revision: &u64| (CompareTarget::ModRevision(*revision), op);
@@ -88,7 +88,7 @@ impl Condition {
         if_match.into_iter().chain(if_none_match).map(|(target, op)| compare(target, op)).collect()
     }
 
-    /// The error when the condition does not hold.
+    /// Builds the error for a failed condition.
     pub(super) fn not_met(&self, key: &[u8]) -> ApiError {
         let key = display_key(key);
         let list = |revisions: &[u64]| {
@@ -98,7 +98,7 @@ impl Condition {
         let what = match (&self.if_match, &self.if_none_match) {
             (Some(Versions::Any), _) => format!("{key} does not exist"),
             (Some(Versions::Of(revisions)), _) if revisions.is_empty() => {
-                format!("the condition names no revision that {key} could have")
+                format!("the condition lists no valid revision for {key}")
             }
             (Some(Versions::Of(revisions)), None) => {
                 format!("the mod_revision of {key} is not {}", list(revisions))
@@ -106,8 +106,8 @@ impl Condition {
             (None, Some(Versions::Of(revisions))) => {
                 format!("the mod_revision of {key} is {}", list(revisions))
             }
-            (None, Some(Versions::Any)) => format!("{key} is not absent"),
-            _ => format!("the condition on {key} does not hold"),
+            (None, Some(Versions::Any)) => format!("{key} already exists"),
+            _ => format!("the condition on {key} is not met"),
         };
         ApiError::new(ErrorCode::PreconditionFailed, what)
     }

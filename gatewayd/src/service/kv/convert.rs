@@ -1,4 +1,4 @@
-//! Converts between the messages of the public contract and those of the state machine.
+//! Converts between public API messages and state machine messages.
 
 use super::KvService;
 use bytes::Bytes;
@@ -9,31 +9,32 @@ use mareedb_ipc::wire::lasting::expiry::{Life, OnExpiry};
 use mareedb_ipc::wire::lasting::inquiry::Change;
 use std::fmt::Arguments;
 
-/// What a request says of a key's end.
+/// The expiry settings that a request specifies for a key.
 pub(crate) struct Lifetime {
     pub(crate) ttl_ms: u64,
     pub(crate) lease: u64,
     pub(crate) on_expiry: Option<v1::OnExpiry>,
 }
 
-/// `at` names the request in the error.
+/// Checks that a TTL is within the allowed range. `at` names the request in the error message.
 pub(crate) fn check_ttl(at: Arguments<'_>, ttl_ms: u64) -> Result<(), ApiError> {
     if (TTL_MS_MIN..=TTL_MS_MAX).contains(&ttl_ms) {
         return Ok(());
     }
-    Err(ApiError::bad_request(format!("ttl_ms of {at} is {ttl_ms}: from {TTL_MS_MIN} milliseconds to ten years")))
+    Err(ApiError::bad_request(format!("ttl_ms of {at} is {ttl_ms}, but must be between {TTL_MS_MIN} milliseconds and ten years")))
 }
 
-/// `None`: the key does not end. `follows`: something is to be written when it does.
+/// Returns the lifetime of a key, or `None` if it does not expire. `has_expiry_action` is set if its expiry triggers a
+/// write.
 pub(super) fn life(at: Arguments<'_>, ttl_ms: u64, lease: u64, follows: bool) -> Result<Option<Life>, ApiError> {
     match (ttl_ms, lease) {
         (0, 0) if follows => {
-            Err(ApiError::bad_request(format!("{at} says what follows its end, and has neither ttl_ms nor lease")))
+            Err(ApiError::bad_request(format!("{at} specifies an action on expiry, which requires ttl_ms or lease")))
         }
         (0, 0) => Ok(None),
         (0, lease) => Ok(Some(Life::Lease(lease))),
         (ttl_ms, 0) => check_ttl(at, ttl_ms).map(|()| Some(Life::Ttl(ttl_ms))),
-        _ => Err(ApiError::bad_request(format!("{at} has both ttl_ms and lease: give one"))),
+        _ => Err(ApiError::bad_request(format!("{at} has both ttl_ms and lease; specify only one"))),
     }
 }
 
@@ -43,12 +44,12 @@ pub(super) fn order(number: i32) -> Result<Order, ApiError> {
         Ok(v1::Order::KeyDescending) => Ok(Order::KeyDescending),
         Ok(v1::Order::Newest) => Ok(Order::Newest),
         Ok(v1::Order::Oldest) => Ok(Order::Oldest),
-        Err(_) => Err(ApiError::bad_request(format!("order is {number}, which is no order"))),
+        Err(_) => Err(ApiError::bad_request(format!("invalid order: {number}"))),
     }
 }
 
 impl KvService {
-    /// The operation for a put whose key and value are checked.
+    /// Builds the operation for a put whose key and value have already been validated.
     pub(super) fn put_op(
         &self,
         at: Arguments<'_>,
@@ -61,11 +62,11 @@ impl KvService {
         };
         let on_expiry = lifetime.on_expiry.map(|v1::OnExpiry { key, value }| Box::new(OnExpiry { key, value }));
         if let Some(put) = &on_expiry {
-            self.router.check_key(format_args!("the key of on_expiry of {at}"), &put.key)?;
+            self.router.check_key(format_args!("the on_expiry key of {at}"), &put.key)?;
             if put.bytes() > ON_EXPIRY_BYTES_MAX {
-                let what = format!("on_expiry of {at} has {} bytes, at most {ON_EXPIRY_BYTES_MAX}", put.bytes());
+                let what = format!("on_expiry of {at} has {} bytes, but the limit is {ON_EXPIRY_BYTES_MAX}", put.bytes());
                 return Err(ApiError::new(ErrorCode::ValueTooLarge, what)
-                    .with_remedy("Leave its value out: it gets that of the key that ends."));
+                    .with_remedy("Omit the on_expiry value to reuse the value of the expiring key."));
             }
         }
         Ok(Op::PutExpiring { key, value, life, on_expiry })
@@ -110,7 +111,7 @@ pub(super) fn to_result(result: OpResult) -> v1::OpResult {
         OpResult::Count { count } => Result::Count(op_result::Count { count }),
         OpResult::DeleteRange { deleted, .. } => Result::DeleteRange(op_result::DeleteRange { deleted }),
         OpResult::Take { item, moved_to } => Result::Take(op_result::Take { item: item.map(to_item), moved_to }),
-        // Their operations are in no transaction of a client.
+        // These results never occur in a client's transaction.
         OpResult::Done | OpResult::Renew { .. } | OpResult::End { .. } | OpResult::Restore { .. } => {
             return v1::OpResult::default();
         }

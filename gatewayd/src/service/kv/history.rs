@@ -1,4 +1,4 @@
-//! The past: the revision of a time, the versions of a key, and how long history is kept.
+//! Key history: resolves times to revisions, lists the versions of a key, and manages retention.
 
 use super::KvService;
 use super::convert::to_change;
@@ -13,11 +13,11 @@ use mareedb_ipc::world::wall_ms;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
-/// Time that this node's replica has to say how far it is. After that the leader is asked.
+/// The timeout for reading the local replica's revision, after which the request goes to the leader.
 const LOCAL_LIMIT: Duration = Duration::from_millis(100);
 
 impl KvService {
-    /// The revision that a request names, by its number or by a time; `None`: the present.
+    /// Resolves the revision that a request specifies by number or by time. Returns `None` for the latest revision.
     pub(crate) async fn revision_for(
         &self,
         who: &Who,
@@ -28,18 +28,18 @@ impl KvService {
         match (revision, at_unix_ms) {
             (0, 0) => Ok(None),
             (_, 0) => Ok(Some(Revision(revision))),
-            // Boxed, since it is rare, and would take most of a read's memory.
+            // Boxed because this case is rare and would dominate the size of a read's future.
             (0, _) => Box::pin(self.revision_at(who, at_unix_ms, deadline)).await.map(Some),
-            _ => Err(ApiError::bad_request("both a revision and a time are given: give one")),
+            _ => Err(ApiError::bad_request("specify either a revision or a time, not both")),
         }
     }
 
-    /// The last revision of a millisecond, once the group's clock has passed it: then no write can change what is read there (LIN-3). The clock
-    /// of a group that nobody writes to is moved by an empty transaction.
+    /// Returns the last revision of a millisecond once the group's clock has passed it, so that no write can change a
+    /// read at that revision (LIN-3). An empty transaction advances the clock of an idle group.
     async fn revision_at(&self, who: &Who, unix_ms: u64, deadline: Instant) -> Result<Revision, ApiError> {
         let future = || {
             ApiError::bad_request(format!(
-                "{} lies in the future: it is {} here",
+                "{} is in the future; the time on this node is {}",
                 time::show(unix_ms),
                 time::show(wall_ms())
             ))
@@ -66,7 +66,7 @@ impl KvService {
         }
     }
 
-    /// Reads the changes of one key that are kept.
+    /// Reads the retained changes of one key.
     ///
     /// # Errors
     /// See docs/errors.md.
@@ -98,7 +98,7 @@ impl KvService {
         }
     }
 
-    /// Says how far back the past can be read, after it has set that for a prefix.
+    /// Sets the retention of a prefix if requested, and returns how far back history can be read.
     ///
     /// # Errors
     /// See docs/errors.md.
@@ -106,7 +106,8 @@ impl KvService {
         let deadline = self.router.deadline(request.timeout_ms)?;
         let grant = self.router.allow_keys(who, "retention", Need::AnyKey, Fresh::Linearizable, deadline).await?;
         if let Some(v1::RetainedPrefix { prefix, history_ms, .. }) = request.set {
-            // A child has inherited its parent's prefixes, also those of which it has no key.
+            // A removal goes to all partitions, because a child inherits its parent's prefixes, even those outside its
+            // range.
             let keys = [match history_ms {
                 0 => Default::default(),
                 _ => (prefix.clone(), mareedb_api::keys::after_prefix(&prefix)),
@@ -123,12 +124,12 @@ impl KvService {
             };
             self.router.in_each(&keys, deadline, retain).await.map_err(|error| {
                 let why = format!("the retention is not yet set in all partitions: {}", error.message);
-                ApiError::new(mareedb_api::ErrorCode::OutcomeUnknown, why).with_remedy("Repeat the request.")
+                ApiError::new(mareedb_api::ErrorCode::OutcomeUnknown, why).with_remedy("Retry the request.")
             })?;
         }
         let mut status = self.router.replica_status(Fresh::Linearizable, deadline).await?;
         if self.router.is_partitioned() {
-            // What all partitions can read.
+            // Report only the history that all partitions can serve.
             let ask = |part: crate::router::Part| async move {
                 Ok((self.router.status_of(&part, Fresh::Linearizable, deadline).await?, part.range))
             };

@@ -1,4 +1,4 @@
-//! The key-value operations in the messages of the public contract, for REST and gRPC.
+//! The key-value operations of the public API, shared by REST and gRPC.
 
 mod condition;
 pub(crate) mod convert;
@@ -30,14 +30,14 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// The longest bound of a range: the first key after the longest one that any node may have stored.
+/// Maximum length of a range bound, which fits the successor of the longest key that any node may have stored.
 const BOUND_BYTES_MAX: u64 = KEY_BYTES_MAX as u64 + 1;
-/// The longest bound in a transaction: the log carries none that is longer than a key (DET-1).
+/// Maximum length of a range bound in a transaction. The log accepts no bound longer than a key (DET-1).
 const TXN_BOUND_BYTES_MAX: u64 = KEY_BYTES_MAX as u64;
 
 const _: () = assert!(
     IDEMPOTENCY_KEY_BYTES_MAX == mareedb_config::bounds::IDEMPOTENCY_KEY_BYTES_MAX,
-    "the contract allows what storaged takes"
+    "the API and storaged must have the same idempotency key limit"
 );
 
 /// Reads and writes keys: gets, puts, ranges, transactions and history.
@@ -61,12 +61,12 @@ impl KvService {
     ) -> Result<TxnResult, ApiError> {
         let idempotency = new_idempotency_key(&txn, identity.idempotency_key)?;
         let signature = self.signature(identity)?;
-        // After the fingerprint: a repeated request may come through a node with another limit.
+        // Clamp the limits after fingerprinting, because a retry may arrive at a node with a different limit.
         for op in txn.success.iter_mut().chain(&mut txn.failure) {
             if let Op::Range { limit, .. } | Op::Sorted { limit, .. } = op {
                 let allowed = self.txn_items(*limit);
                 if std::mem::replace(limit, allowed) != allowed && signature.is_some() {
-                    let what = format!("a range of a signed transaction needs a limit from 1 to {}", self.txn_items(0));
+                    let what = format!("a range in a signed transaction requires a limit between 1 and {}", self.txn_items(0));
                     return Err(ApiError::bad_request(what));
                 }
             }
@@ -74,7 +74,7 @@ impl KvService {
         self.carry_out(who, "txn", txn, idempotency, signature, deadline).await
     }
 
-    /// Carries out one operation that nobody has signed. Returns its revision and its result.
+    /// Executes a single unsigned operation and returns its revision and result.
     pub(crate) async fn write_one(
         &self,
         who: &Who,
@@ -89,7 +89,8 @@ impl KvService {
         Ok((done.revision.0, done.results.pop()))
     }
 
-    /// The age of a read's answer in milliseconds, if it may be stale and that is known.
+    /// Returns the staleness of a read in milliseconds, or `None` if the read is linearizable or its staleness is
+    /// unknown.
     fn age_ms(&self, freshness: Freshness, key: &[u8], applied_index: u64) -> Option<u64> {
         if freshness == Freshness::Linearizable {
             return None;
@@ -102,7 +103,8 @@ impl KvService {
         u64::try_from(age.as_micros().div_ceil(1000)).ok()
     }
 
-    /// Most items of a range in a transaction. In BFT mode all nodes go by the cluster's limit: the fingerprint is of what the log has (BFT-11).
+    /// Returns the effective item limit of a range in a transaction. In BFT mode all nodes use the cluster's limit,
+    /// because the fingerprint covers the transaction as it is logged (BFT-11).
     fn txn_items(&self, limit: u32) -> u32 {
         match self.router.view().and_then(|view| Some(view.bft.as_ref()?.page_items)) {
             Some(max) => items_within(limit.into(), max),
@@ -127,7 +129,7 @@ impl KvService {
         let done = self.router.write(who, operation, txn, idempotency, signature, deadline).await;
         let done = done.map_err(|error| if is_signed { signature::left_open(error) } else { error });
         let done = done.map_err(|error| ApiError {
-            // It takes effect once, whatever has become of it.
+            // An idempotency key makes a retry safe, whatever the outcome was.
             retryable: error.retryable || (is_keyed && error.code == ErrorCode::OutcomeUnknown),
             ..error
         })?;
@@ -135,7 +137,7 @@ impl KvService {
         Ok(done)
     }
 
-    /// Carries out one operation on a key if the condition holds.
+    /// Executes a single operation on a key if the condition holds.
     async fn write_if(
         &self,
         who: &Who,
@@ -152,7 +154,7 @@ impl KvService {
             _ => "put",
         };
         let mut txn = Txn { compare: condition.compares(key), success: vec![op], failure: Vec::new() };
-        // Before that changes: a repeated request may find another revision.
+        // Compute the fingerprint before rewriting the comparisons, because a retry may find a different revision.
         let idempotency = new_idempotency_key(&txn, identity.idempotency_key)?;
         let signature = self.signature(identity)?;
         if let Some(Versions::Of(revisions)) = &condition.if_match
@@ -162,13 +164,14 @@ impl KvService {
                 return Err(condition.not_met(key));
             };
             if self.router.is_bft() && idempotency.is_some() {
-                let what = "in BFT mode a write with an idempotency key takes one revision in If-Match";
+                let what = "in BFT mode a write with an idempotency key supports only one revision in If-Match";
                 return Err(ApiError::new(ErrorCode::Unsupported, what)
-                    .with_remedy("Name one revision, or leave the idempotency key out."));
+                    .with_remedy("Specify a single revision, or omit the idempotency key."));
             }
-            // A transaction can compare with one revision: the one that the key has. If that changes a moment later, the new one is none of
-            // these: revisions only grow, and who lists them has seen them all.
-            // Boxed, since it is rare, and would take most of this future's memory.
+            // A transaction can match only one revision, so use the key's current one. If the key changes in the
+            // meantime, its new revision cannot be in the list: revisions only increase, and the client has already
+            // seen all that it lists.
+            // Boxed because this case is rare and would dominate the size of this future.
             let now = Box::pin(self.revision_of(who, key, deadline)).await?;
             let revision = revisions.iter().find(|revision| **revision == now);
             let one = Condition {
@@ -184,7 +187,7 @@ impl KvService {
         Ok(done)
     }
 
-    /// Reads the revision of a key's last change; 0: it is absent.
+    /// Reads the modification revision of a key, or 0 if the key is absent.
     async fn revision_of(&self, who: &Who, key: &Bytes, deadline: Instant) -> Result<u64, ApiError> {
         let query = Query::Get { key: key.clone(), revision: None };
         let found = self.router.read(who, Kind::Get, key, query, Freshness::Linearizable, deadline).await?;
@@ -201,7 +204,7 @@ impl KvService {
         self.put_if(who, request, &condition).await
     }
 
-    /// [`Self::put`] under this condition in place of the request's own.
+    /// Writes a value like [`Self::put`], but uses `condition` instead of the request's own.
     ///
     /// # Errors
     /// See docs/errors.md.
@@ -230,7 +233,7 @@ impl KvService {
         self.delete_if(who, request, &condition).await
     }
 
-    /// [`Self::delete`] under this condition in place of the request's own.
+    /// Deletes a key like [`Self::delete`], but uses `condition` instead of the request's own.
     ///
     /// # Errors
     /// See docs/errors.md.
@@ -252,7 +255,7 @@ impl KvService {
     /// Reads one key.
     ///
     /// # Errors
-    /// See docs/errors.md; an absent key is no error here.
+    /// See docs/errors.md. An absent key is not an error.
     pub async fn get(&self, who: &Who, request: v1::GetRequest) -> Result<v1::GetResponse, ApiError> {
         self.router.check_key(format_args!("the key"), &request.key)?;
         let deadline = self.router.deadline(request.timeout_ms)?;
@@ -273,17 +276,17 @@ impl KvService {
     }
 }
 
-/// The milliseconds until `deadline`, at least one: 0 would be the default.
+/// Returns the milliseconds until `deadline`. The result is at least 1, because 0 selects the default timeout.
 pub(crate) fn left_ms(deadline: Instant) -> u64 {
     let left = deadline.saturating_duration_since(Instant::now());
     u64::try_from(left.as_millis()).unwrap_or(u64::MAX).max(1)
 }
 
-/// The idempotency key with a fingerprint of the transaction; `None`: there is none.
+/// Pairs an idempotency key with the transaction's fingerprint. Returns `None` if the key is empty.
 fn new_idempotency_key(txn: &Txn, key: &str) -> Result<Option<IdempotencyKey>, ApiError> {
     if key.len() > IDEMPOTENCY_KEY_BYTES_MAX {
         return Err(ApiError::bad_request(format!(
-            "the idempotency key has {} bytes, at most {IDEMPOTENCY_KEY_BYTES_MAX}",
+            "the idempotency key has {} bytes, but the limit is {IDEMPOTENCY_KEY_BYTES_MAX}",
             key.len()
         )));
     }
@@ -291,23 +294,25 @@ fn new_idempotency_key(txn: &Txn, key: &str) -> Result<Option<IdempotencyKey>, A
         .then(|| IdempotencyKey { key: key.to_owned(), fingerprint: xxhash_rust::xxh3::xxh3_128(&encode(txn)) }))
 }
 
-/// Bounds may be longer than the keys of this node: a page that ends at such a key goes on from there.
+/// Checks the length of range bounds. They may exceed this node's key limit, because pagination must be able to
+/// continue after a longer key.
 fn check_bounds(at: Arguments<'_>, start: &[u8], end: &[u8], max: u64) -> Result<(), ApiError> {
     check_length(format_args!("the start of {at}"), start, max)?;
     check_length(format_args!("the end of {at}"), end, max)
 }
 
-/// A limit loosens the strict consistency and not the stale one: nodes that do not know it then show more than is asked for, and not less.
+/// Returns the freshness that a read requests. A staleness bound relaxes a linearizable read instead of restricting a
+/// stale one, so nodes that do not know the field return fresher data than requested, never older.
 fn freshness(consistency: i32, max_staleness_ms: u64) -> Result<Freshness, ApiError> {
     match (Consistency::try_from(consistency), max_staleness_ms) {
         (Ok(Consistency::Linearizable), 0) => Ok(Freshness::Linearizable),
         (Ok(Consistency::Linearizable), ms) => Ok(Freshness::AtMost(Duration::from_millis(ms))),
         (Ok(Consistency::Stale), 0) => Ok(Freshness::Stale),
         (Ok(Consistency::Stale), _) => Err(ApiError::bad_request(
-            "a stale read takes what the node has, however old, and max_staleness_ms limits that: both are given",
+            "max_staleness_ms cannot be combined with stale consistency, which allows data of any age",
         )
-        .with_remedy("Leave the consistency out: max_staleness_ms is enough.")),
-        (Err(_), _) => Err(ApiError::bad_request(format!("consistency {consistency}"))),
+        .with_remedy("Omit the consistency and set only max_staleness_ms.")),
+        (Err(_), _) => Err(ApiError::bad_request(format!("invalid consistency: {consistency}"))),
     }
 }
 
@@ -344,7 +349,7 @@ mod tests {
         for result in [router.check_key(at, &key), checked(&beyond, b""), checked(b"", &beyond)] {
             assert_eq!(result.unwrap_err().code, ErrorCode::KeyTooLarge);
         }
-        // The range itself takes it: only no group is known yet.
+        // The range request accepts the bound, and fails only because no group is known yet.
         let request = v1::RangeRequest { start: next, timeout_ms: 1, ..v1::RangeRequest::default() };
         let page = KvService::new(router).page(Who::itself(), &request, 1).await;
         assert_eq!(page.err().map(|error| error.code), Some(ErrorCode::NotReady));

@@ -1,4 +1,4 @@
-//! Ranges: their bounds, their pages, their number of keys, and their deletion.
+//! Range operations: bounds, pagination, counting and deletion.
 
 use super::convert::{self, to_item};
 use super::{BOUND_BYTES_MAX, KvService, TXN_BOUND_BYTES_MAX, check_bounds, freshness};
@@ -14,22 +14,23 @@ use mareedb_ipc::wire::lasting::forwarded::{Query, Sorted};
 use std::fmt::Arguments;
 use tokio::time::Instant;
 
-/// Bytes of the idempotency key of a range's deletion: each part adds its number.
+/// Maximum length of a range deletion's idempotency key. It leaves space for each batch to append its number.
 const DELETION_KEY_BYTES_MAX: usize = 240;
 
 /// A page of a range.
 pub struct Page {
-    /// In the order that was asked for.
+    /// The items, in the requested order.
     pub items: Vec<v1::Item>,
     /// The revision that was read.
     pub revision: u64,
-    /// Where the next page begins, if there is one: its first key, or in another order the revision and key that it follows.
+    /// The start of the next page, if any. In key order this is its first key. In other orders it is the revision and
+    /// key of the preceding item.
     pub next: Option<Bytes>,
-    /// How old a page that may be stale is at most, if that is known.
+    /// An upper bound on the staleness of a non-linearizable page, if known.
     pub age_ms: Option<u64>,
 }
 
-/// Start and end of a range; an empty end is the end of the key space.
+/// Returns the start and end of a range. An empty end means the end of the key space.
 pub(super) fn bounds(
     at: Arguments<'_>,
     start: &Bytes,
@@ -39,26 +40,26 @@ pub(super) fn bounds(
     match prefix {
         None => Ok((start.clone(), end.clone())),
         Some(_) if !start.is_empty() || !end.is_empty() => {
-            Err(ApiError::bad_request(format!("{at} has a prefix, and a start or an end: give one or the other")))
+            Err(ApiError::bad_request(format!("{at} cannot combine a prefix with a start or an end")))
         }
         Some(prefix) => Ok((prefix.clone(), after_prefix(prefix))),
     }
 }
 
-/// [`bounds`] of a message, which a log entry can carry.
+/// Returns the [`bounds`] of a `KeyRange` and checks that they fit in a log entry.
 pub(crate) fn key_range(at: Arguments<'_>, range: &v1::KeyRange) -> Result<(Bytes, Bytes), ApiError> {
     if range.key.as_ref().is_some_and(Bytes::is_empty) {
         return Err(ApiError::bad_request(format!("the key of {at} is empty")));
     }
     let both =
-        || ApiError::bad_request(format!("{at} is given in two ways: give a key, a prefix, or a start and an end"));
+        || ApiError::bad_request(format!("{at} is ambiguous: specify only one of a key, a prefix, or a start and an end"));
     let (start, end) = range.bounds().ok_or_else(both)?;
     check_bounds(at, &start, &end, TXN_BOUND_BYTES_MAX)?;
     Ok((start, end))
 }
 
-/// Makes a request ask for the next page, which begins at `next`: within the same bounds, and at the same revision, so that all pages show
-/// one moment.
+/// Updates a request to read the page that starts at `next`. It keeps the same bounds and revision, so all pages form
+/// one snapshot.
 pub(crate) fn continue_at(request: &mut v1::RangeRequest, revision: u64, mut next: Bytes) {
     (request.revision, request.at_unix_ms) = (revision, 0);
     if request.order() == v1::Order::Key {
@@ -98,7 +99,7 @@ impl KvService {
         self.page_by(who, request, limit, deadline).await
     }
 
-    /// [`Self::page`] with a deadline that is known already.
+    /// Reads a page like [`Self::page`], but with an explicit deadline.
     pub(crate) async fn page_by(
         &self,
         who: &Who,
@@ -119,7 +120,7 @@ impl KvService {
         let query = if order == Order::Key {
             Query::Range { start: start.clone(), end, limit, max_bytes, revision, keys_only }
         } else {
-            // The leader may have to read it.
+            // The query may be forwarded to the leader, which must support it.
             self.router.await_watch_level(deadline).await?;
             let sorted_by = |item: &v1::Item| {
                 Revision(if order == Order::Oldest { item.create_revision } else { item.mod_revision })
@@ -149,7 +150,7 @@ impl KvService {
         })
     }
 
-    /// Counts the keys of a range, page by page at one revision, so that no reader is held up for long.
+    /// Counts the keys in a range. It reads page by page at one revision, so that no reader thread is blocked for long.
     ///
     /// # Errors
     /// See docs/errors.md.
@@ -163,9 +164,9 @@ impl KvService {
                     |error| match count {
                         1.. if Instant::now() >= deadline => ApiError::new(
                             error.code,
-                            format!("{count} keys were counted within timeout_ms, and there are more"),
+                            format!("the count timed out after {count} keys, before the end of the range"),
                         )
-                        .with_remedy("Allow more time, or count a smaller range."),
+                        .with_remedy("Increase timeout_ms, or count a smaller range."),
                         _ => error,
                     },
                 )?;
@@ -179,10 +180,10 @@ impl KvService {
         }
     }
 
-    /// Deletes a range, in as many entries as it takes.
+    /// Deletes a range, using as many log entries as necessary.
     ///
     /// # Errors
-    /// See docs/errors.md; OUTCOME_UNKNOWN also if only a part is deleted.
+    /// See docs/errors.md. A partial deletion also returns OUTCOME_UNKNOWN.
     pub async fn delete_range(
         &self,
         who: &Who,
@@ -191,13 +192,13 @@ impl KvService {
         let deadline = self.router.deadline(request.timeout_ms)?;
         let (mut start, end) = key_range(format_args!("the range"), &request.range.unwrap_or_default())?;
         if start.is_empty() && end.is_empty() && !request.all {
-            return Err(ApiError::bad_request("the range has all keys; nothing was deleted")
-                .with_remedy("Give a prefix that is not empty, or confirm it with all=true (--all)."));
+            return Err(ApiError::bad_request("the range covers all keys; nothing was deleted")
+                .with_remedy("Specify a non-empty prefix, or confirm the deletion of all keys with all=true (--all)."));
         }
         let key = request.idempotency_key;
         if key.len() > DELETION_KEY_BYTES_MAX {
             return Err(ApiError::bad_request(format!(
-                "the idempotency key has {} bytes, at most {DELETION_KEY_BYTES_MAX}",
+                "the idempotency key has {} bytes, but the limit is {DELETION_KEY_BYTES_MAX}",
                 key.len()
             )));
         }

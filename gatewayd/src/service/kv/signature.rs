@@ -1,4 +1,4 @@
-//! A client's signature of a write. The validators verify it: this node only reads it.
+//! Parses client signatures on writes. The validators verify them, not the gateway.
 
 use super::KvService;
 use bytes::Bytes;
@@ -7,7 +7,7 @@ use mareedb_ipc::wire::lasting::command::{ClientSignature, Op, Txn};
 use mareedb_ipc::wire::lasting::expiry::Life;
 use mareedb_trust::signed_write::WriteSignature;
 
-/// What a request says of whose write it is. Each may be empty.
+/// The request fields that identify a write and its author. Either may be empty.
 #[derive(Clone, Copy)]
 pub(super) struct Identity<'a> {
     pub(super) idempotency_key: &'a str,
@@ -15,7 +15,7 @@ pub(super) struct Identity<'a> {
 }
 
 impl KvService {
-    /// `None`: the write is not signed.
+    /// Parses the signature of a write. Returns `None` if the write is unsigned.
     pub(super) fn signature(&self, identity: Identity<'_>) -> Result<Option<Box<ClientSignature>>, ApiError> {
         if identity.signature.is_empty() {
             return Ok(None);
@@ -23,7 +23,7 @@ impl KvService {
         self.router.require_bft("signed writes")?;
         if identity.idempotency_key.is_empty() {
             return Err(ApiError::bad_request(
-                "a signed write needs an idempotency key: else any node could repeat it",
+                "a signed write requires an idempotency key; without one, any node could replay it",
             ));
         }
         let signed = identity.signature.parse::<WriteSignature>();
@@ -36,7 +36,7 @@ impl KvService {
     }
 }
 
-/// Refuses what the signed text cannot say.
+/// Rejects a transaction that the signature format cannot represent.
 pub(super) fn check_signable(txn: &Txn) -> Result<(), ApiError> {
     let is_said = |op: &Op| {
         matches!(
@@ -51,11 +51,12 @@ pub(super) fn check_signable(txn: &Txn) -> Result<(), ApiError> {
     if txn.ops().all(is_said) && !txn.compare.iter().any(|it| it.op.admits_absent()) {
         return Ok(());
     }
-    let what = "a signed write has only puts, with or without a TTL, deletions, gets, ranges by key, and comparisons without or_absent";
-    Err(ApiError::new(ErrorCode::Unsupported, what).with_remedy("Leave the rest out, or the signature."))
+    let what = "a signed write supports only puts (with or without a TTL), deletes, gets, ranges in key order, and comparisons without or_absent";
+    Err(ApiError::new(ErrorCode::Unsupported, what).with_remedy("Remove the unsupported operations, or send the write unsigned."))
 }
 
-/// A refusal that may not last is no certain one of a signed write: the other nodes may have seen it, and any of them can send it again.
+/// Converts a transient rejection of a signed write to OUTCOME_UNKNOWN. Other nodes may have seen the write, and any of
+/// them can resubmit it.
 pub(super) fn left_open(error: ApiError) -> ApiError {
     use ErrorCode::{NoQuorum, NotReady, OutcomeUnknown, Overloaded, QuotaExceeded};
     if !matches!(error.code, NoQuorum | NotReady | Overloaded | QuotaExceeded) {

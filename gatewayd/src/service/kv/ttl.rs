@@ -1,4 +1,5 @@
-//! When a key with a TTL really ends. The time that it stores is that of its write, and a TTL stands still without a leader (ADR 20).
+//! Computes the actual expiry time of keys with a TTL. The stored time is computed at the write, but TTLs are paused
+//! while there is no leader (ADR 20).
 
 use super::KvService;
 use crate::auth::Fresh;
@@ -11,13 +12,14 @@ use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 use tokio::time::Instant;
 
-/// A smaller difference is the grace period of the state machine.
+/// Differences up to this size are ignored, because they come from the state machine's grace period.
 const TOLERANCE_MS: u64 = 1_000;
 
 impl KvService {
-    /// Moves the end of each item with a TTL by the time for which its partition's expiry clock stood still.
+    /// Postpones the reported expiry of each item with a TTL by the time for which its partition's expiry clock was
+    /// paused.
     pub(crate) async fn correct_expiry(&self, items: &mut [Item], deadline: Instant) -> Result<(), ApiError> {
-        // Of each partition: a time since 1970, and what its expiry clock showed then.
+        // Maps each partition to a Unix time and the value of its expiry clock at that time.
         let mut clocks = BTreeMap::new();
         for item in items {
             let Some(expiry) = item.expiry.as_mut().filter(|expiry| expiry.lease == 0) else { continue };

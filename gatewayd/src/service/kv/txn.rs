@@ -1,4 +1,4 @@
-//! Transactions: translated from a request to the command that the log carries.
+//! Translates transaction requests into log commands.
 
 use super::convert::{self, Lifetime, to_result};
 use super::range::{bounds, key_range};
@@ -11,7 +11,7 @@ use prost::Message;
 use std::collections::BTreeMap;
 use tokio::time::Instant;
 
-/// Whether an operation reads the past. That never changes: so this node reads it, and the log does not have it.
+/// Whether an operation is a historical read. History is immutable, so this node serves such reads outside the log.
 fn reads_past(op: &v1::Op) -> bool {
     match &op.op {
         Some(v1::op::Op::Get(get)) => get.revision != 0 || get.at_unix_ms != 0,
@@ -20,14 +20,14 @@ fn reads_past(op: &v1::Op) -> bool {
     }
 }
 
-/// The operations of a list that read the past, each with its place.
+/// Returns the historical reads in a branch, each with its index.
 fn past_reads(ops: &[v1::Op]) -> Vec<(usize, v1::Op)> {
     let past = ops.iter().enumerate().filter(|(_, op)| reads_past(op));
     past.map(|(at, op)| (at, op.clone())).collect()
 }
 
 impl KvService {
-    /// Carries out a transaction.
+    /// Executes a transaction.
     ///
     /// # Errors
     /// See docs/errors.md.
@@ -36,7 +36,7 @@ impl KvService {
         let operations = request.compare.len().max(request.success.len()).max(request.failure.len());
         if operations as u64 > limits.txn_operations_max {
             return Err(ApiError::bad_request(format!(
-                "the transaction has {operations} operations, at most {}",
+                "the transaction has {operations} operations, but the limit is {}",
                 limits.txn_operations_max
             )));
         }
@@ -59,10 +59,10 @@ impl KvService {
         let identity = Identity { idempotency_key: &request.idempotency_key, signature: &request.signature };
         if has_past && !request.signature.is_empty() {
             return Err(ApiError::bad_request(
-                "a signed transaction cannot read the past: the validators would not see that",
+                "a signed transaction cannot contain historical reads, because they bypass the validators",
             ));
         }
-        // Before the write, so that an error means that nothing was done. Boxed, since it is rare.
+        // Read before writing, so that an error means that nothing was changed. Boxed because this case is rare.
         let [success, failure] = if has_past {
             let past = Box::pin(self.read_past(who, past, deadline)).await;
             past.map_err(|mut error| {
@@ -82,7 +82,7 @@ impl KvService {
         Ok(v1::TxnResponse { succeeded: done.succeeded, revision: done.revision.0, results })
     }
 
-    /// Carries out the reads of the past of both lists.
+    /// Executes the historical reads of both branches.
     async fn read_past(
         &self,
         who: &Who,
@@ -129,7 +129,7 @@ impl KvService {
                 bytes += result.encoded_len();
                 if bytes > OUTCOME_BYTES_MAX {
                     return Err(ApiError::bad_request(format!(
-                        "the transaction reads more than {OUTCOME_BYTES_MAX} bytes of the past: nothing of it was done"
+                        "the transaction was not executed: its historical reads exceed the limit of {OUTCOME_BYTES_MAX} bytes"
                     )));
                 }
                 results.push((at, result));
@@ -144,13 +144,13 @@ impl KvService {
         let to = match take.to {
             None if life.is_some() => {
                 return Err(ApiError::bad_request(format!(
-                    "{at} has a TTL or a lease, and moves the key nowhere: give `to`"
+                    "{at} has a TTL or a lease, but no destination for the key; specify `to`"
                 )));
             }
             None => None,
             Some(to) if to.starts_with(&start) => {
                 return Err(ApiError::bad_request(format!(
-                    "{at} moves the key within its own prefix, where it would be taken again"
+                    "{at} would move the key within its source prefix, where it would be taken again; set `to` outside that prefix"
                 )));
             }
             Some(prefix) => {
@@ -175,7 +175,7 @@ impl KvService {
             Ok(Operator::Greater) => (CompareOp::Greater, CompareOp::GreaterOrAbsent),
             Err(_) => {
                 let op = compare.op;
-                return Err(ApiError::bad_request(format!("compare[{i}].op is {op}, which is no operator")));
+                return Err(ApiError::bad_request(format!("compare[{i}].op is {op}, which is not a valid operator")));
             }
         };
         let target = match compare.target {
@@ -191,7 +191,7 @@ impl KvService {
         Ok(Compare { key: compare.key, target, op: if compare.or_absent { or_absent } else { plain } })
     }
 
-    /// The operations of the request's list with this name, without those that read the past.
+    /// Validates and converts the operations of the branch named `list`, skipping historical reads.
     fn operations(&self, list: &str, operations: Vec<v1::Op>) -> Result<Vec<Op>, ApiError> {
         use v1::op;
         let mut written = BTreeMap::new();
@@ -221,7 +221,7 @@ impl KvService {
                     let at = format_args!("{list}[{i}].range");
                     let (start, end) = bounds(at, &range.start, &range.end, prefix)?;
                     check_bounds(at, &start, &end, TXN_BOUND_BYTES_MAX)?;
-                    // The requested limit, until the fingerprint is taken.
+                    // Keep the requested limit until the fingerprint has been computed.
                     let limit = u32::try_from(range.limit).unwrap_or(u32::MAX);
                     match convert::order(range.order)? {
                         Order::Key => Op::Range { start, end, limit },
@@ -236,14 +236,14 @@ impl KvService {
                     let (start, end) = key_range(format_args!("{list}[{i}].delete_range"), &range)?;
                     if start.is_empty() && end.is_empty() {
                         return Err(ApiError::bad_request(format!(
-                            "{list}[{i}].delete_range has all keys: give a prefix that is not empty"
+                            "{list}[{i}].delete_range covers all keys; specify a non-empty prefix"
                         )));
                     }
                     Op::DeleteRange { start, end, in_parts: false }
                 }
                 Some(op::Op::Take(take)) => self.take(format_args!("{list}[{i}].take"), take)?,
                 None => {
-                    return Err(ApiError::bad_request(format!("{list}[{i}] is an operation of no kind")));
+                    return Err(ApiError::bad_request(format!("{list}[{i}] does not specify an operation")));
                 }
             };
             if let Some(key) = op.written_key()
@@ -264,7 +264,7 @@ impl KvService {
         if bytes as u64 > max {
             return Err(ApiError::new(
                 ErrorCode::ValueTooLarge,
-                format!("{list} has {bytes} bytes of keys and values, at most {max} (limits.request_bytes_max)"),
+                format!("{list} has {bytes} bytes of keys and values, but the limit is {max} (limits.request_bytes_max)"),
             ));
         }
         Ok(out)
@@ -284,7 +284,7 @@ mod tests {
     use std::pin::pin;
     use std::task::Poll;
 
-    /// The transaction that a node with this page limit proposes, and its fingerprint.
+    /// Returns the transaction that a node with this page limit proposes, and its fingerprint.
     async fn lowered(request: v1::TxnRequest, page_items_max: u64) -> (Txn, u128) {
         let mut config = Config::default();
         config.limits.page_items_max = page_items_max;

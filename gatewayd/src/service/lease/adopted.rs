@@ -1,4 +1,5 @@
-//! Leases live in the first partition. Another one *adopts* a lease when one of its keys gets it, and ends those keys when the lease has ended (LEASE-6).
+//! Leases across partitions. The first partition stores all leases. Another partition *adopts* a lease when one of its
+//! keys is attached to it, and deletes those keys once the lease has expired or been revoked (LEASE-6).
 
 use super::expiry::{end_due, expiring};
 use super::{LeaseService, PROPOSAL_LIMIT};
@@ -12,17 +13,18 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
-/// Leases that are compared at once.
+/// The number of leases compared per batch.
 const PAGE: u32 = 4_096;
 
-/// What one pass over the partitions has learned from the first one.
+/// The state of the first partition's leases, as seen during one pass over the partitions.
 #[derive(Default)]
 struct Pass {
-    /// The last page of its leases that was read. Many partitions have inherited the same ones.
+    /// The most recently read page of live leases. It is cached because many partitions inherit the same leases.
     living: Vec<u64>,
-    /// Adopted leases that it does not have.
+    /// The adopted leases that the first partition no longer has.
     missing: BTreeSet<u64>,
-    /// Those of the pass before. Only these are expired, so that a revocation has time to reach all partitions.
+    /// The leases that were missing in the previous pass. Only these are expired, which gives a revocation time to
+    /// reach all partitions.
     missing_before: BTreeSet<u64>,
 }
 
@@ -40,13 +42,13 @@ impl LeaseService {
         }
     }
 
-    /// Ends the keys of a lease that was revoked, in the partitions that have adopted it.
+    /// Deletes the keys of a revoked lease in the partitions that have adopted it.
     pub(super) async fn revoke_adopted(&self, lease: u64, by: &str, deadline: Instant) -> Result<(), ApiError> {
         let revoke = |part: Part| async move {
             if self.leases_in(&part, (lease, 1), Fresh::Linearizable, deadline).await? == [lease] {
                 match self.router.write_in_for(by, &part, "revoke", Op::Revoke { lease }, deadline).await {
                     Ok(Some(OpResult::End { more: true })) => end_due(&self.router, &part).await,
-                    // Its leader was quicker.
+                    // NOT_FOUND means that the partition's leader has already expired the lease.
                     Err(error) if error.code != ErrorCode::NotFound => return Err(error),
                     _ => {}
                 }
@@ -56,7 +58,7 @@ impl LeaseService {
         self.router.in_each(&[Default::default()], deadline, revoke).await.map(drop)
     }
 
-    /// The first keys of a lease in all partitions, and whether there are more.
+    /// Returns the first page of a lease's keys across all partitions, and whether there are more.
     pub(super) async fn keys_of_lease(
         &self,
         lease: u64,
@@ -81,7 +83,8 @@ impl LeaseService {
         Ok((all, false))
     }
 
-    /// Ends those of a partition's leases that the first one does not have any more. A lease is adopted after its grant, and never comes back.
+    /// Expires a partition's adopted leases that the first partition no longer has. This is safe because a lease is
+    /// adopted only after its grant and never reappears.
     async fn expire_adopted(&self, part: &Part, pass: &mut Pass) -> Result<(), ApiError> {
         let mut from = 0;
         loop {
@@ -94,7 +97,7 @@ impl LeaseService {
                 let living = self.router.leases_from(*first, PAGE, Fresh::Linearizable, deadline).await?;
                 pass.living = living.iter().map(|lease| lease.id).collect();
             }
-            // Either page may have been cut.
+            // Either page may be truncated, so compare only the ids that both cover.
             let last = pass.living.last().copied().unwrap_or(u64::MAX).min(leases[leases.len() - 1]);
             leases.retain(|id| *id <= last && pass.living.binary_search(id).is_err());
             pass.missing.extend(&leases);
@@ -108,7 +111,7 @@ impl LeaseService {
     }
 }
 
-/// Looks after the adopted leases of the partitions that this node leads, for ever.
+/// Periodically expires adopted leases in the partitions that this node leads. Never returns.
 pub(super) async fn end_with_their_leases(service: &LeaseService, interval: Duration) {
     let mut pass = Pass::default();
     loop {
@@ -120,10 +123,10 @@ pub(super) async fn end_with_their_leases(service: &LeaseService, interval: Dura
                 && !part.is_first()
                 && let Err(error) = service.expire_adopted(&part, &mut pass).await
             {
-                tracing::debug!(group = %part.group, why = error.message, "its leases are not looked at");
+                tracing::debug!(group = %part.group, why = error.message, "failed to check adopted leases");
             }
         }
-        // Many leases leave most of the time to clients.
+        // Sleep longer after a slow pass, so that most of the time remains for clients even with many leases.
         sleep(interval.max(began.elapsed().min(PROPOSAL_LIMIT) * 2)).await;
     }
 }

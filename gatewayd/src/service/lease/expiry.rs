@@ -1,4 +1,4 @@
-//! Proposes the end of what is due, in the partitions that this node leads.
+//! Proposes the expiry of keys and leases in the partitions that this node leads.
 
 use super::{LeaseService, PROPOSAL_LIMIT, adopted};
 use crate::router::{Part, Router};
@@ -12,16 +12,18 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 
-/// How often the leader looks what is due. Nothing that is new is due sooner: it has the shortest TTL and the state machine's grace.
+/// The interval at which the leader checks for expiries. No new key or lease can expire sooner, given the minimum TTL
+/// and the state machine's grace period.
 const LOOK_INTERVAL: Duration = Duration::from_millis(500);
-/// While anything can end, time is logged so often: what has passed since the last entry is lost with the leader (LEASE-2).
+/// The interval at which time is logged while anything can expire. The time since the last entry is lost if the leader
+/// fails (LEASE-2).
 const LOG_TIME_INTERVAL: Duration = Duration::from_secs(2);
-/// The least time between two entries that end something, unless more is due than one ends.
+/// Minimum interval between expiry entries, unless more is due than one entry can expire.
 const END_GAP: Duration = Duration::from_millis(25);
-/// In BFT mode each node waits so much longer than the one before it, so that mostly one proposes.
+/// In BFT mode, the extra delay of each node after the previous one, so that usually only one node proposes.
 const TURN: Duration = Duration::from_millis(150);
 
-/// The partitions that this node leads, and in which something can end.
+/// Returns the partitions that this node leads and that contain expiring keys or leases.
 pub(super) async fn expiring(router: &Router) -> Vec<(Part, ReplicaStatus)> {
     let leads_some = |view: &Arc<mareedb_ipc::wire::view::ClusterView>| {
         view.bft.is_some() || view.partitions().iter().any(|group| group.leader == view.me.id)
@@ -41,27 +43,29 @@ pub(super) async fn expiring(router: &Router) -> Vec<(Part, ReplicaStatus)> {
     led.filter_map(|(group, status)| Some((Part::of(view.group(group)?), status))).collect()
 }
 
-/// How much longer this node waits than the first one that may end what is due.
+/// Returns this node's delay relative to the first node that may propose an expiry.
 fn turn(router: &Router) -> Duration {
     let view = router.view().filter(|view| view.bft.is_some());
     let before = view.map_or(0, |view| view.members.iter().filter(|it| Some(it.id) < view.me.id).count());
     TURN * u32::try_from(before).unwrap_or(0)
 }
 
-/// Ends all that is due in a partition. If that fails, the next look finds it.
+/// Expires everything that is due in a partition. After a failure, the next poll retries.
 pub(super) async fn end_due(router: &Router, part: &Part) {
     while let Ok(Some(OpResult::End { more: true })) =
         router.write_in(part, "expire", Op::EndDue, Instant::now() + PROPOSAL_LIMIT).await
     {}
 }
 
-/// Proposes `EndDue` when it is time, for ever. This only says when to look: the state machine decides what ends, so a leader that hangs or was
-/// replaced ends nothing early (LEASE-1).
+/// Proposes `EndDue` whenever an expiry is due. Never returns.
+///
+/// A proposal only triggers a check. The state machine decides what expires, so a stalled or deposed leader cannot
+/// expire anything early (LEASE-1).
 pub(crate) async fn end_what_is_due(service: Arc<LeaseService>) {
     tokio::join!(biased; look_for_ever(&service.router), adopted::end_with_their_leases(&service, LOOK_INTERVAL));
 }
 
-/// When the last entry of a partition was written, which this node may have noticed only at its next look.
+/// Estimates when a partition's last entry was written, which may be up to one poll before this node noticed it.
 fn last_entry_at(status: &ReplicaStatus) -> Instant {
     let age = Duration::from_millis(wall_ms().saturating_sub(status.revision.unix_ms()));
     let now = Instant::now();
@@ -69,7 +73,7 @@ fn last_entry_at(status: &ReplicaStatus) -> Instant {
 }
 
 async fn look_for_ever(router: &Router) {
-    // The expiry clock of each partition, and since when it shows so much.
+    // Each partition's expiry clock and the time at which it reached that value.
     let mut clocks: BTreeMap<GroupId, (u64, Instant)> = BTreeMap::new();
     loop {
         let (all, turn) = (expiring(router).await, turn(router));
@@ -89,7 +93,7 @@ async fn look_for_ever(router: &Router) {
                 continue;
             }
             ends.push(async move {
-                // Other entries move the clock all the time, and end nothing.
+                // Other entries keep advancing the clock without expiring anything, so stagger an overdue expiry here.
                 sleep(if left.is_zero() { turn } else { Duration::ZERO }).await;
                 end_due(router, &part).await;
             });

@@ -1,4 +1,4 @@
-//! Leases: grants, renewals, revocations, looks. All that counts is in the log (ADR 41).
+//! Grants, renews, revokes and reads leases. All authoritative state is in the log (ADR 41).
 
 mod adopted;
 mod expiry;
@@ -22,23 +22,24 @@ use std::time::Duration;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep_until, timeout_at};
 
-/// The least time between two entries with renewals.
+/// Minimum interval between renewal entries.
 const RENEWAL_GAP: Duration = Duration::from_millis(20);
-/// Leases of one such entry.
+/// Maximum number of leases in one renewal entry.
 const RENEW_AT_ONCE: usize = 4096;
-/// Renewals that wait for their entry.
+/// Maximum number of queued renewals.
 const RENEWALS_MAX: usize = 100_000;
-/// Time limit of an entry that this node proposes by itself.
+/// The timeout of a proposal that this node initiates.
 const PROPOSAL_LIMIT: Duration = Duration::from_secs(2);
 
-/// A renewal, and who waits for the lease's TTL; 0: it has ended.
+/// A lease id and the channel that receives its TTL. A TTL of 0 means that the lease no longer exists.
 type Renewal = (u64, oneshot::Sender<Result<u64, ApiError>>);
 
-/// Gathers the renewals of this node's clients: one entry has all that came while the one before was under way.
+/// Batches the renewals of this node's clients. Each entry contains those that arrived while the previous entry was in
+/// flight.
 #[derive(Default)]
 pub(crate) struct Renewals(Mutex<Option<VecDeque<Renewal>>>);
 
-/// Proposes renewals until none waits.
+/// Proposes batches of renewals until the queue is empty.
 async fn propose_renewals(service: Arc<LeaseService>) {
     loop {
         let began = Instant::now();
@@ -52,7 +53,7 @@ async fn propose_renewals(service: Arc<LeaseService>) {
             }
             queue.drain(..queue.len().min(RENEW_AT_ONCE)).unzip()
         };
-        // LEASE-3: the answer is the outcome of an entry that is younger than the request.
+        // LEASE-3: the response is the outcome of an entry proposed after the request arrived.
         let done = service
             .router
             .write(Who::itself(), "renew", Txn::from(Op::Renew { leases }), None, None, began + PROPOSAL_LIMIT)
@@ -62,7 +63,7 @@ async fn propose_renewals(service: Arc<LeaseService>) {
             _ => Err(unexpected_answer()),
         });
         for (at, client) in clients.into_iter().enumerate() {
-            // The client may have gone.
+            // The client may have disconnected.
             let _ = client.send(ttls_ms.as_ref().map(|all| all[at]).map_err(ApiError::clone));
         }
         sleep_until(began + RENEWAL_GAP).await;
@@ -77,7 +78,7 @@ fn to_lease(lease: &LeaseStatus) -> v1::Lease {
 pub(crate) struct LeaseService {
     router: Arc<Router>,
     kv: Arc<KvService>,
-    /// Renewals of leases that wait for their entry.
+    /// The renewals waiting to be proposed.
     renewals: Renewals,
 }
 
@@ -86,7 +87,7 @@ impl LeaseService {
         Arc::new(LeaseService { router, kv, renewals: Renewals::default() })
     }
 
-    /// Makes a lease.
+    /// Grants a new lease.
     pub(crate) async fn grant(&self, who: &Who, request: v1::GrantRequest) -> Result<v1::Lease, ApiError> {
         let (ttl_ms, deadline) = (request.ttl_ms, self.router.deadline(request.timeout_ms)?);
         check_ttl(format_args!("the lease"), ttl_ms)?;
@@ -95,16 +96,16 @@ impl LeaseService {
         Ok(v1::Lease { lease, ttl_ms, ..v1::Lease::default() })
     }
 
-    /// Gives a lease its whole TTL again.
+    /// Resets a lease to its full TTL.
     pub(crate) async fn renew(self: &Arc<Self>, who: &Who, request: v1::LeaseRequest) -> Result<v1::Lease, ApiError> {
         let (lease, deadline) = (request.lease, self.router.deadline(request.timeout_ms)?);
-        // To renew twice does no harm.
+        // The error is retryable, because renewing twice is harmless.
         let unknown = ApiError::new(
             ErrorCode::OutcomeUnknown,
-            "no answer within timeout_ms; the lease may or may not be renewed",
+            "no response within timeout_ms; the lease may or may not have been renewed",
         );
         let mut last_error =
-            ApiError { retryable: true, ..unknown.with_remedy("Renew it again, at this node or another one.") };
+            ApiError { retryable: true, ..unknown.with_remedy("Retry the renewal on this node or another one.") };
         loop {
             self.allow_renewal(who, lease, deadline).await?;
             let (client, answer) = oneshot::channel();
@@ -129,7 +130,7 @@ impl LeaseService {
         }
     }
 
-    /// Ends a lease with its keys.
+    /// Revokes a lease and deletes its keys.
     pub(crate) async fn revoke(&self, who: &Who, request: v1::LeaseRequest) -> Result<v1::RevokeResponse, ApiError> {
         let deadline = self.router.deadline(request.timeout_ms)?;
         let grant = self.router.allow_lease(who, request.lease, LeaseUse::Revoke, deadline).await?;
@@ -140,19 +141,19 @@ impl LeaseService {
             entry.end(done.as_ref().map(|(revision, _)| *revision));
         }
         let (revision, mut result) = done?;
-        // The lease has ended. If this fails, the leader ends the rest of its keys.
+        // The lease is already revoked. If this loop fails, the leader deletes the remaining keys.
         while let Some(OpResult::End { more: true }) = result {
             let done = self.kv.write_one(Who::itself(), "revoke", Op::EndDue, "", deadline).await;
             result = done.ok().and_then(|(_, result)| result);
         }
         if self.router.is_partitioned() {
-            // If this fails, their leaders do it.
+            // If this fails, the leaders of the partitions delete the keys.
             let _ = self.revoke_adopted(request.lease, &grant.user, deadline).await;
         }
         Ok(v1::RevokeResponse { revision })
     }
 
-    /// A lease that has not begun to end, as the first partition has it.
+    /// Reads a lease from the first partition. Fails if its expiry or revocation has started.
     pub(crate) async fn living_lease(&self, lease: u64, deadline: Instant) -> Result<LeaseStatus, ApiError> {
         let first = self.router.leases_from(lease, 1, Fresh::Linearizable, deadline).await?.pop();
         first.filter(|first| first.id == lease).ok_or_else(|| lease_unknown(lease))
@@ -180,7 +181,7 @@ impl LeaseService {
         let _slot = self.router.admit(Kind::Other)?;
         let is_shown = |lease: &LeaseStatus| lease.by == grant.user || grant.reads(Keys::Prefix(b""));
         let mut after = request.after;
-        // An empty page is the last one.
+        // Skip pages without visible leases, because an empty page tells the client that the list is complete.
         let leases = loop {
             let mut page = self
                 .router

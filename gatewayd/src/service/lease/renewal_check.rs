@@ -11,15 +11,16 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, timeout};
 
-/// A renewal waits for a check for this long at most, and for a quarter of its time.
+/// Maximum time that a renewal waits for a check. The wait is also capped at a quarter of its remaining time.
 const WAIT_LIMIT: Duration = Duration::from_secs(1);
-/// A check gives up if a page of keys takes longer.
+/// The timeout for reading one page of keys, after which the check is abandoned.
 const PAGE_LIMIT: Duration = Duration::from_secs(2);
 
 impl LeaseService {
     /// Checks that the caller may renew a lease.
     ///
-    /// An owner whose first check has no result yet may renew it: a partition that is unavailable must not end the leases of all others.
+    /// The owner may renew while the first check has no result, because one unavailable partition must not cause the
+    /// leases of all others to expire.
     pub(super) async fn allow_renewal(
         self: &Arc<Self>,
         who: &Who,

@@ -1,4 +1,4 @@
-//! What an operator may order: a seal, a rebuild, the end of a quarantine.
+//! TamperLock's operator commands: seal, rebuild, and release from quarantine.
 
 use super::{formed_view, group_of};
 use crate::router::Router;
@@ -12,10 +12,10 @@ use mareedb_ipc::wire::view::ClusterView;
 use mareedb_ipc::wire::{GroupId, NodeId};
 use tokio::time::Instant;
 
-/// Seals that are proposed at once.
+/// Maximum number of concurrent seal proposals.
 const SEALS_AT_ONCE: usize = 64;
 
-/// Begins a seal in each group that has a chain.
+/// Starts a seal in each group that has a chain.
 pub(crate) async fn seal(router: &Router, request: v1::SealRequest) -> Result<v1::SealResponse, ApiError> {
     let deadline = router.deadline(request.timeout_ms)?;
     let groups = groups_where(&all_chains(router).await?, |_| true);
@@ -28,7 +28,7 @@ pub(crate) async fn seal(router: &Router, request: v1::SealRequest) -> Result<v1
     Ok(v1::SealResponse { seals })
 }
 
-/// Has a node replace its copy.
+/// Instructs a node to rebuild its replica from another node.
 pub(crate) async fn rebuild(router: &Router, request: v1::RebuildRequest) -> Result<v1::OrderResponse, ApiError> {
     let deadline = router.deadline(request.timeout_ms)?;
     let view = formed_view(router)?;
@@ -38,9 +38,9 @@ pub(crate) async fn rebuild(router: &Router, request: v1::RebuildRequest) -> Res
         name => Some(node_named(&view, name)?),
     };
     if from == Some(node) {
-        let what = format!("{} cannot get a copy from itself", request.node);
+        let what = format!("{} cannot be rebuilt from itself", request.node);
         return Err(ApiError::bad_request(what)
-            .with_remedy("Name another node as the source. To keep its copy as it is, release it."));
+            .with_remedy("Choose another node as the source. To keep the replica unchanged, release it from quarantine instead."));
     }
     let is_odd = |chain: &ChainView| is_quarantined(chain, node) || differs(chain, node);
     let has_keys = |chain: &ChainView| !chain.group.is_meta() && has_copy(chain, node);
@@ -52,14 +52,14 @@ pub(crate) async fn rebuild(router: &Router, request: v1::RebuildRequest) -> Res
     if request.group.is_some() || groups.is_empty() {
         groups = vec![group_of(&view, request.group)?];
     }
-    // Before any order is given.
+    // Validate the source for all groups before sending any command.
     let lacks_source = |chain: &&ChainView| {
         from.is_some_and(|from| !chain.group.is_meta() && groups.contains(&chain.group) && !has_copy(chain, from))
     };
     if let Some(chain) = chains.iter().find(lacks_source) {
-        let what = format!("{} has no copy of partition {}, and nothing was done", request.from, chain.group.0);
+        let what = format!("{} has no replica of partition {}; nothing was changed", request.from, chain.group.0);
         return Err(ApiError::new(ErrorCode::PreconditionFailed, what).with_remedy(
-            "Rebuild one group after the other, each from a node that has it: maree-db-cli partition list.",
+            "Rebuild one group at a time, each from a node that has a replica of it (see maree-db-cli partition list).",
         ));
     }
     let order = Order::Rebuild(RebuildOrder { from });
@@ -67,7 +67,7 @@ pub(crate) async fn rebuild(router: &Router, request: v1::RebuildRequest) -> Res
     Ok(taken(request.node, &groups))
 }
 
-/// Ends a node's quarantine, with its copy as it is.
+/// Releases a node from quarantine without changing its replica.
 pub(crate) async fn release(router: &Router, request: v1::ReleaseRequest) -> Result<v1::OrderResponse, ApiError> {
     let deadline = router.deadline(request.timeout_ms)?;
     let view = formed_view(router)?;
@@ -80,7 +80,7 @@ pub(crate) async fn release(router: &Router, request: v1::ReleaseRequest) -> Res
     if groups.is_empty() {
         let what = format!("{} is not in quarantine", request.node);
         return Err(ApiError::new(ErrorCode::PreconditionFailed, what)
-            .with_remedy("maree-db-cli tamperlock status shows each node's copy."));
+            .with_remedy("To see the state of each replica, run: maree-db-cli tamperlock status"));
     }
     let order = Order::Release;
     give(router, &groups, ChainCall::Order { node, order }, deadline).await?;
@@ -89,13 +89,13 @@ pub(crate) async fn release(router: &Router, request: v1::ReleaseRequest) -> Res
 
 fn node_named(view: &ClusterView, name: &str) -> Result<NodeId, ApiError> {
     if name.is_empty() {
-        return Err(ApiError::bad_request("node is missing: a member's name"));
+        return Err(ApiError::bad_request("node is required: specify a member name"));
     }
     let member = view.member_named(name).ok_or_else(|| no_member(name))?;
     Ok(member.id)
 }
 
-/// An error if there is no chain at all.
+/// Returns the chains of all groups, or an error if there are none.
 async fn all_chains(router: &Router) -> Result<Vec<ChainView>, ApiError> {
     if router.calls().chains().is_empty() {
         return Err(router.no_chain());
@@ -103,16 +103,17 @@ async fn all_chains(router: &Router) -> Result<Vec<ChainView>, ApiError> {
     Ok(router.all_chains().await)
 }
 
-/// [`all_chains`] for an order to a node. An error if nobody has told of a copy that it may concern: that could be the one in quarantine.
+/// Returns [`all_chains`] for a command to `node`. Fails if the state of a possibly affected replica is unknown,
+/// because that replica could be the quarantined one.
 async fn chains_of(router: &Router, node: NodeId, group: Option<u64>) -> Result<Vec<ChainView>, ApiError> {
     let chains = all_chains(router).await?;
     let is_unknown = |chain: &&ChainView| {
         chain.is_unheard() && has_copy(chain, node) && group.is_none_or(|group| group == u64::from(chain.group.0))
     };
     if let Some(chain) = chains.iter().find(is_unknown) {
-        let what = format!("no node has told of partition {}, and nothing was done", chain.group.0);
+        let what = format!("no node has reported the state of partition {}; nothing was changed", chain.group.0);
         return Err(ApiError::new(ErrorCode::NotReady, what)
-            .with_remedy("Ask again, ask a node that has it, or name another group."));
+            .with_remedy("Retry, use a node that has a replica of the partition, or specify another group."));
     }
     Ok(chains)
 }
@@ -134,7 +135,7 @@ fn differs(chain: &ChainView, node: NodeId) -> bool {
 async fn give(router: &Router, groups: &[GroupId], order: ChainCall, deadline: Instant) -> Result<(), ApiError> {
     for group in groups {
         router.give_order(*group, order, deadline).await?;
-        tracing::info!(%group, ?order, "an operator's order is taken");
+        tracing::info!(%group, ?order, "operator command accepted");
     }
     Ok(())
 }

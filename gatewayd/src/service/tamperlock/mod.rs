@@ -1,6 +1,8 @@
-//! TamperLock for clients (docs/tamperlock.md): checkpoints, proofs, tiles, orders, and the status. REST and gRPC both call this.
+//! The client API of TamperLock (docs/tamperlock.md), shared by REST and gRPC: checkpoints, proofs, tiles, operator
+//! commands and status.
 //!
-//! Non-goals: comparing chains, signing and healing, which consensusd and storaged do; verifying, which clients do.
+//! consensusd and storaged compare chains, sign them and repair replicas, and clients verify proofs. This module does
+//! none of that.
 
 mod admin;
 mod proofs;
@@ -18,14 +20,14 @@ use mareedb_ipc::wire::view::ClusterView;
 use mareedb_ipc::wire::{FIRST_DATA_GROUP, GroupId};
 use std::sync::Arc;
 
-/// The view of a node that knows its cluster.
+/// Returns the cluster view, or NOT_READY if this node does not know its cluster yet.
 fn formed_view(router: &Router) -> Result<Arc<ClusterView>, ApiError> {
     let view = router.view();
     let view = view.filter(|view| view.me.cluster.is_some() && !view.groups.is_empty());
     view.ok_or_else(|| router.not_ready())
 }
 
-/// The group that a request names; the data group if it names none.
+/// Returns the group that a request specifies, which defaults to the first data group.
 fn group_of(view: &ClusterView, number: Option<u64>) -> Result<GroupId, ApiError> {
     let Some(number) = number else {
         return Ok(FIRST_DATA_GROUP);
@@ -33,8 +35,8 @@ fn group_of(view: &ClusterView, number: Option<u64>) -> Result<GroupId, ApiError
     let group = u32::try_from(number).ok().map(GroupId);
     let group = group.filter(|group| view.group(*group).is_some());
     group.ok_or_else(|| {
-        ApiError::new(ErrorCode::NotFound, format!("there is no group {number}"))
-            .with_remedy("Group 0 has the members, and the others have the keys: maree-db-cli partition list.")
+        ApiError::new(ErrorCode::NotFound, format!("group {number} does not exist"))
+            .with_remedy("Group 0 holds the cluster metadata. To list the groups that hold keys, run: maree-db-cli partition list")
     })
 }
 

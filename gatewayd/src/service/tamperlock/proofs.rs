@@ -1,4 +1,4 @@
-//! What a client needs to check the history: checkpoints, receipts, proofs and tiles.
+//! Serves the checkpoints, receipts, proofs and tiles with which clients verify the history.
 
 use super::{formed_view, group_of, signed_notes};
 use crate::auth::Fresh;
@@ -14,7 +14,7 @@ use mareedb_trust::leaf::LEAF_BYTES;
 use mareedb_trust::tiles::{HEIGHT, WIDTH};
 use tokio::time::Instant;
 
-/// A head that covers all acknowledged writes, signed by a majority of the voters.
+/// Returns a chain head that covers all acknowledged writes and is signed by a majority of the voters.
 pub(crate) async fn checkpoint(router: &Router, request: v1::CheckpointRequest) -> Result<v1::Checkpoint, ApiError> {
     let deadline = router.deadline(request.timeout_ms)?;
     let view = formed_view(router)?;
@@ -25,10 +25,10 @@ pub(crate) async fn checkpoint(router: &Router, request: v1::CheckpointRequest) 
     }
 }
 
-/// The leaf of a write, in the tree of a checkpoint.
+/// Returns a write's leaf and the proof of its inclusion in a checkpoint.
 pub(crate) async fn receipt(router: &Router, request: v1::ReceiptRequest) -> Result<v1::Receipt, ApiError> {
     if request.revision == 0 {
-        return Err(ApiError::bad_request("revision is 0; the one that a write was answered with is wanted"));
+        return Err(ApiError::bad_request("revision must not be 0: specify the revision from the write's response"));
     }
     let deadline = router.deadline(request.timeout_ms)?;
     let view = formed_view(router)?;
@@ -64,7 +64,7 @@ async fn partition_of_write(
     deadline: Instant,
 ) -> Result<GroupId, ApiError> {
     let range = [if key.is_empty() { Default::default() } else { (key.clone(), next_key(key)) }];
-    // The linearizable read fails, and is repeated, if this node has not yet heard of a split.
+    // The linearizable read fails and is retried if this node has not yet learned of a split.
     let confirm =
         |part: Part| async move { router.status_of(&part, Fresh::Linearizable, deadline).await.map(|_| part) };
     let parts = router.in_each(&range, deadline, confirm).await?;
@@ -77,13 +77,13 @@ async fn partition_of_write(
             continue;
         };
         if found.get_or_insert((group, root)).1 != root {
-            let why = format!("writes to several partitions have the revision {revision}");
-            return Err(ApiError::bad_request(why).with_remedy("Name a key of the write, or its group."));
+            let why = format!("revision {revision} is ambiguous: it matches writes to several partitions");
+            return Err(ApiError::bad_request(why).with_remedy("Specify one of the write's keys, or its group."));
         }
     }
     found.map(|(group, _)| group).ok_or_else(|| {
         ApiError::new(ErrorCode::NotFound, "no write has this revision")
-            .with_remedy("Give the revision from the write's response.")
+            .with_remedy("Specify the revision from the write's response.")
     })
 }
 
@@ -107,12 +107,12 @@ async fn root_after_write(
     }
 }
 
-/// The proof that a leaf is in the tree of a size.
+/// Returns the proof that a leaf is included in the tree of the given size.
 pub(crate) async fn proof(router: &Router, request: v1::ProofRequest) -> Result<v1::InclusionProof, ApiError> {
     let (leaf, size) = (request.index, request.size);
     if leaf >= size {
         return Err(ApiError::bad_request(format!(
-            "index is {leaf}, and a tree of size {size} has no such leaf: they count from 0"
+            "index {leaf} is out of range for a tree of size {size}; leaves are numbered from 0"
         )));
     }
     let query = ChainQuery::Inclusion { leaf, size };
@@ -128,7 +128,7 @@ pub(crate) async fn proof(router: &Router, request: v1::ProofRequest) -> Result<
     }
 }
 
-/// The proof that the tree of one size begins with that of another one.
+/// Returns the proof that the tree of size `to` extends the tree of size `from`.
 pub(crate) async fn consistency(
     router: &Router,
     request: v1::ConsistencyRequest,
@@ -136,7 +136,7 @@ pub(crate) async fn consistency(
     let (from, to) = (request.from, request.to);
     if !(1..=to).contains(&from) {
         return Err(ApiError::bad_request(format!(
-            "from is {from} and to is {to}: two sizes of at least 1 are wanted, the smaller one first"
+            "invalid tree sizes from={from} and to={to}: expected 1 <= from <= to"
         )));
     }
     let query = ChainQuery::Consistency { from, to };
@@ -152,20 +152,20 @@ pub(crate) async fn consistency(
     }
 }
 
-/// A tile of hashes, or a bundle of leaves, as C2SP's tlog-tiles has them.
+/// Returns a hash tile or a leaf bundle in the C2SP tlog-tiles format.
 pub(crate) async fn tile(router: &Router, request: v1::TileRequest) -> Result<v1::Tile, ApiError> {
     let width = match u64::from(request.width) {
         0 => WIDTH,
         width @ 1..=WIDTH => width,
         width => {
-            let what = format!("width is {width}, at most {WIDTH}");
+            let what = format!("width is {width}, but the limit is {WIDTH}");
             return Err(ApiError::bad_request(what));
         }
     };
     let tile = request.index;
     if size_for_tile(request.level.unwrap_or(0), tile, width).is_none() {
-        let what = "no chain is long enough for this tile";
-        return Err(ApiError::new(ErrorCode::NotFound, what).with_remedy("Ask for the tiles of a checkpoint's size."));
+        let what = "the tile is beyond the maximum size of a chain";
+        return Err(ApiError::new(ErrorCode::NotFound, what).with_remedy("Request only tiles within the size of a checkpoint."));
     }
     let query = match request.level {
         Some(level) => ChainQuery::Hashes { level, tile, width },
@@ -181,16 +181,16 @@ pub(crate) async fn tile(router: &Router, request: v1::TileRequest) -> Result<v1
     Ok(v1::Tile { data })
 }
 
-/// The size from which on a tree has this tile; `None`: it is beyond 2^64.
+/// Returns the smallest tree size that contains this tile, or `None` if that overflows a `u64`.
 fn size_for_tile(level: u32, tile: u64, width: u64) -> Option<u64> {
     let leaves_per_hash = 1u64.checked_shl(level.checked_mul(HEIGHT)?)?;
     let hashes = tile.checked_mul(WIDTH)?.checked_add(width)?;
     hashes.checked_mul(leaves_per_hash)
 }
 
-/// Leaves, each after its length.
+/// Encodes leaves as a bundle, each with a length prefix.
 fn bundle(leaves: &[u8]) -> Bytes {
-    let length = u16::try_from(LEAF_BYTES).expect("a leaf is short");
+    let length = u16::try_from(LEAF_BYTES).expect("the leaf length fits in a u16");
     let mut bundle = Vec::new();
     for leaf in leaves.chunks_exact(LEAF_BYTES) {
         bundle.put_u16(length);
@@ -199,7 +199,7 @@ fn bundle(leaves: &[u8]) -> Bytes {
     bundle.into()
 }
 
-/// Asks this node's chain.
+/// Queries this node's chain.
 async fn ask(router: &Router, group: Option<u64>, query: ChainQuery, timeout_ms: u64) -> Result<ChainAnswer, ApiError> {
     let deadline = router.deadline(timeout_ms)?;
     let group = group_of(&*formed_view(router)?, group)?;
@@ -215,6 +215,6 @@ fn hash(hash: &Hash) -> Bytes {
 }
 
 fn unexpected() -> ApiError {
-    let what = "consensusd has answered another question than it was asked";
-    ApiError::new(ErrorCode::NotReady, what).with_remedy("Ask again, or ask another node.")
+    let what = "consensusd returned an unexpected response type";
+    ApiError::new(ErrorCode::NotReady, what).with_remedy("Retry on this node or another one.")
 }

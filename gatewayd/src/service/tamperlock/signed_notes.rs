@@ -1,4 +1,4 @@
-//! Heads and their signatures as signed notes, which tools of transparency logs read.
+//! Formats chain heads and their signatures as signed notes, which transparency log tools can read.
 
 use crate::view::node_name;
 use mareedb_api::v1;
@@ -9,7 +9,7 @@ use mareedb_ipc::wire::{GroupId, NodeId};
 use mareedb_trust::checkpoint::{Checkpoint, chain_origin, seal_origin};
 use mareedb_trust::note::{Note, VerifierKey};
 
-/// The first lines of a group's notes.
+/// The origin lines with which a group's notes start.
 pub(super) struct Origins {
     pub(super) chain: String,
     pub(super) seal: String,
@@ -23,7 +23,7 @@ impl Origins {
     }
 }
 
-/// A node's verifier key; `None`: its public key is not known.
+/// Returns a node's verifier key, or `None` if its public key is unknown.
 pub(crate) fn verifier_key(view: &ClusterView, node: NodeId, key: &[u8]) -> Option<VerifierKey> {
     let key = key.try_into().ok()?;
     Some(VerifierKey::new(&node_name(view, node), key))
@@ -33,14 +33,14 @@ fn unsigned(origin: &str, head: Head) -> Note {
     Note::new(Checkpoint { origin: origin.to_owned(), size: head.size, root: head.root })
 }
 
-/// A head with the signature of one node.
+/// Formats a head as a note signed by one node.
 pub(super) fn signed_by_one(origin: &str, key: &VerifierKey, signed: &SignedHead) -> String {
     let mut note = unsigned(origin, signed.head);
     note.add_signature(key, &signed.signature);
     note.to_string()
 }
 
-/// A head with the signatures of the voters, and their keys.
+/// Builds a checkpoint from a head and the voters' signatures and keys.
 pub(super) fn cosigned(view: &ClusterView, group: GroupId, signed: &Cosigned) -> v1::Checkpoint {
     let mut note = unsigned(&Origins::of(view, group).chain, signed.head);
     let mut keys = Vec::new();

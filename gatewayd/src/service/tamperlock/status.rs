@@ -1,4 +1,5 @@
-//! The status document, from what consensusd reports. Texts that other nodes have told are bounded here, for all who show them.
+//! Builds the TamperLock status from consensusd's reports. Text from other nodes is truncated here, once for all
+//! consumers.
 
 use super::signed_notes::{Origins, signed_by_one, verifier_key};
 use crate::diagnostics;
@@ -15,7 +16,7 @@ use mareedb_ipc::wire::tamperlock::{Agreement, ChainView, Healing, ReplicaChain}
 use mareedb_ipc::wire::view::ClusterView;
 use std::collections::BTreeMap;
 
-/// The answer to `GET /v1/tamperlock`. NOT_READY until consensusd has reported.
+/// Returns the response to `GET /v1/tamperlock`, or NOT_READY until consensusd has reported its state.
 pub(crate) async fn status(router: &Router) -> Result<v1::TrustStatus, ApiError> {
     let view = router.view().ok_or_else(|| router.not_ready())?;
     let all = router.all_chains().await;
@@ -31,7 +32,7 @@ pub(crate) async fn status(router: &Router) -> Result<v1::TrustStatus, ApiError>
     })
 }
 
-/// The chains that this node has.
+/// Returns the status of the chains stored on this node.
 pub(crate) fn chains(router: &Router, view: &ClusterView) -> Vec<v1::Chain> {
     let chains = router.calls().chains();
     chains.iter().map(|one| chain(view, one)).collect()
@@ -69,7 +70,7 @@ fn root(hash: Option<Hash>) -> Bytes {
     hash.map_or_else(Bytes::new, |hash| Bytes::copy_from_slice(&hash))
 }
 
-/// A seal with the root that most replicas have computed for it.
+/// Returns the status of a seal, with the root that most replicas computed for it.
 fn seal(mark: SealMark, replicas: &[ReplicaChain]) -> v1::Seal {
     let mut counts: BTreeMap<Hash, u32> = BTreeMap::new();
     let seals = replicas.iter().filter_map(|replica| replica.seal.as_ref());
@@ -147,19 +148,19 @@ fn quarantine(view: &ClusterView, of: &Quarantine, healing: Option<&Healing>) ->
     let (healing, healing_text) = match healing {
         Some(Healing::Copying { from, bytes: got }) => {
             let (from, got) = (node_name(view, *from), bytes(*got));
-            let text = format!("it gets a new copy from {from}, {got} so far");
+            let text = format!("the replica is being rebuilt from {from} ({got} received)");
             (values::Healing::Copying, text)
         }
         Some(Healing::Waiting(why)) => {
-            let text = format!("it goes on by itself, and waits for now: {}", bounded(why));
+            let text = format!("recovery is waiting and will continue automatically: {}", bounded(why));
             (values::Healing::Waiting, text)
         }
         Some(Healing::NeedsOperator(why)) => {
-            let text = format!("it waits for an operator: {}", bounded(why));
+            let text = format!("recovery requires an operator: {}", bounded(why));
             (values::Healing::NeedsOperator, text)
         }
         None => {
-            let text = "it has not told yet what it does about it";
+            let text = "the node has not reported its recovery state yet";
             (values::Healing::Waiting, text.to_owned())
         }
     };

@@ -1,4 +1,4 @@
-//! Requests about chains over real rings, with the test as consensusd.
+//! Tests chain requests over real rings, with the test acting as consensusd.
 
 use super::*;
 use crate::auth::Who;
@@ -25,7 +25,7 @@ fn signed(head: Head) -> Option<SignedHead> {
     Some(SignedHead { head, signature })
 }
 
-/// The chain of a group whose three replicas agree.
+/// Returns the chain of a group whose three replicas agree.
 pub(crate) fn sound(group: GroupId) -> ChainView {
     let replica = |id: u8| ReplicaChain {
         node: NodeId(id.into()),
@@ -59,12 +59,12 @@ pub(crate) fn quarantine(chain: &mut ChainView, node: usize, cause: QuarantineCa
     replica.standing.quarantine = Some(Quarantine { cause, since_unix_ms: 5_000, order: None });
 }
 
-/// A chain as the status has it.
+/// Converts a chain to its representation in the status.
 pub(crate) fn document(view: &ClusterView, chain: &ChainView) -> v1::Chain {
     status::chain(view, chain)
 }
 
-/// A node that leads all, and knows these chains.
+/// Creates a node that leads all groups and knows these chains.
 fn node_with(chains: Vec<ChainView>) -> (TestNode, Arc<Router>) {
     let mut node = TestNode::new(Config::default());
     node.set_leaders(1, 1);
@@ -77,7 +77,7 @@ fn sound_node() -> (TestNode, Arc<Router>) {
     node_with(vec![sound(META_GROUP), sound(FIRST_DATA_GROUP)])
 }
 
-/// Answers the next call, which is about a chain. Returns what was asked.
+/// Responds to the next call, which must be a chain request, and returns that request.
 async fn answer<T: Debug>(
     node: &mut TestNode,
     request: Pin<&mut impl Future<Output = T>>,
@@ -154,7 +154,7 @@ async fn final_errors_have_a_code_and_a_way_out() {
         (ChainError::Quarantined("rot".into()), ErrorCode::NotReady, "another node"),
         (ChainError::Pruned { oldest: 256 }, ErrorCode::RevisionCompacted, "proofs_bytes"),
         (ChainError::BeforeChain { since }, ErrorCode::RevisionCompacted, "again"),
-        (ChainError::Overloaded, ErrorCode::Overloaded, "pause"),
+        (ChainError::Overloaded, ErrorCode::Overloaded, "short delay"),
     ] {
         let mut asked = pin!(proof(&router, proof_request(0, 300)));
         answer(&mut node, asked.as_mut(), Err(error.clone())).await;
@@ -228,7 +228,7 @@ async fn a_seal_is_proposed_only_where_there_is_a_chain() {
     let mut asked = pin!(seal(&router, v1::SealRequest { timeout_ms: 60_000 }));
     for result in [Err(ConsensusError::Uncertain), Ok(&Outcome::Sealed { size: 9 })] {
         let ToConsensus::Propose { call, group, command, .. } = node.next_call(asked.as_mut()).await else {
-            panic!("no proposal");
+            panic!("expected a proposal");
         };
         assert_eq!((group, decode(&command).ok()), (META_GROUP, Some(Command::Seal)));
         node.answer_proposal(call, result);
@@ -280,7 +280,7 @@ async fn a_node_in_quarantine_is_not_ready_and_refuses_stale_reads_at_once() {
     };
     assert_eq!((refused.code, &*refused.message), (ErrorCode::NotReady, why));
     assert!(refused.remedy.contains("tamperlock status"), "{refused:?}");
-    // The leader is asked as ever.
+    // A linearizable read still goes to the leader.
     let linearizable = pin!(kv.get(Who::itself(), get(v1::Consistency::Linearizable)));
     answer_read_index(&mut node, linearizable, 1).await;
 }

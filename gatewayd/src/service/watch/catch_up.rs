@@ -1,4 +1,5 @@
-//! Pages for watches that are behind the shared buffer. When a node dies, thousands come to the next one at once: so those that wait share a read.
+//! Reads pages for watches that have fallen behind the shared buffer. When a node fails, thousands of watches move to
+//! another node at the same time, so waiting watches share reads.
 
 use super::watchers::Wish;
 use super::{ENOUGH_BYTES, RANGES_BYTES_MAX, RANGES_MAX, WatchService};
@@ -13,37 +14,39 @@ use std::time::Duration;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
-/// Reads at once. A reader has three threads for long reads.
+/// Maximum number of concurrent reads. A reader has three threads for long reads.
 const READS_MAX: usize = 2;
-/// While fewer wait, each gets a read of its own, which has nothing that it does not want.
+/// The queue length from which reads are shared. Below it, each watch gets its own read, which returns only matching
+/// changes.
 const SHARE_FROM: usize = 8;
-/// A watch shares the read of one that is so much further behind, at most.
+/// Maximum distance, in milliseconds, between the cursors of watches that share a read.
 const SHARE_MS: u64 = 20_000;
 
-/// A watch, and its cursor.
+/// A watch's request for the page after its cursor.
 #[derive(Clone)]
 pub(super) struct Wanted {
     pub(super) wish: Arc<Wish>,
     pub(super) after: Position,
 }
 
-/// What a watch has waited for.
+/// The result delivered to a waiting watch.
 enum Read {
     Own(Result<ChangesPage, ApiError>),
-    /// It takes its part in its own task: a thousand copies at once would fill the memory.
+    /// A shared page. Each watch copies its part in its own task, because a thousand simultaneous copies would exhaust
+    /// memory.
     Shared(Arc<ChangesPage>),
-    /// One of its partitions has lost its leader.
+    /// One of the watch's partitions has lost its leader.
     Leaderless,
 }
 
 type Waiter = (Wanted, oneshot::Sender<Read>);
 
-/// Who waits for a page, and how many tasks read.
+/// The watches waiting for a page, and the number of reader tasks.
 #[derive(Default)]
 pub(super) struct Behind(Mutex<(VecDeque<Waiter>, usize)>);
 
 impl Wanted {
-    /// Whether a page that begins at the cursor of `first` is likely to reach this one.
+    /// Whether a page that starts at the cursor of `first` is likely to reach this watch's cursor.
     fn can_share(&self, first: &Wanted) -> bool {
         let (own, other) = (self.after.revision, first.after.revision);
         self.after.key.is_none()
@@ -52,12 +55,13 @@ impl Wanted {
             && own.unix_ms() - other.unix_ms() <= SHARE_MS
     }
 
-    /// Whether a page that was read for it and others reaches it, and splits no revision, of which it may want no more.
+    /// Whether a shared page extends past this watch's cursor and ends on a revision boundary. The rest of a split
+    /// revision might contain nothing for this watch.
     fn can_use(&self, page: &ChangesPage) -> bool {
         page.upto.key.is_none() && page.upto.revision > self.after.revision
     }
 
-    /// WATCH-4: its part of such a page.
+    /// Extracts this watch's changes from a shared page (WATCH-4).
     fn part_of(&self, page: &ChangesPage) -> ChangesPage {
         let own = page
             .changes
@@ -67,7 +71,7 @@ impl Wanted {
     }
 }
 
-/// The question for the next page of these watches, of which the first is furthest behind.
+/// Builds the query for the next page of these watches. The first one must be furthest behind.
 fn question(all: &[&Wanted]) -> ChangesQuestion {
     let wishes = || all.iter().map(|wanted| &wanted.wish);
     let filter = match all {
@@ -85,16 +89,17 @@ fn question(all: &[&Wanted]) -> ChangesQuestion {
 }
 
 impl Behind {
-    /// The next page of a watch. Other tasks read it: the stream of a client that does not read is not polled, and would hold up the rest.
+    /// Returns the next page of a watch. Separate tasks perform the read, because a stalled client's stream is not
+    /// polled and would block the other watches.
     pub(super) async fn page(service: &Arc<WatchService>, wanted: Wanted) -> Result<ChangesPage, ApiError> {
-        // In the watch's own task: the two that read are for all watches.
+        // Wait for leaders in the watch's own task, because all watches share the two reader tasks.
         loop {
             let deadline = service.router.deadline(0)?;
             while let Err(error) = service.router.check_leaders(wanted.wish.filter.ranges()) {
                 if Instant::now() >= deadline {
                     return Err(error);
                 }
-                // A new leader comes with a new view.
+                // A new leader produces a new view, which ends this wait early.
                 service.router.wait_to_retry(Duration::from_secs(1), deadline).await;
             }
             let (answer, answered) = oneshot::channel();
@@ -114,7 +119,7 @@ impl Behind {
         }
     }
 
-    /// Sends all that wait for a partition without a leader back to their own tasks.
+    /// Returns the watches that are waiting for a leaderless partition to their own tasks.
     fn dismiss(&self, has_leaders: impl Fn(&Wanted) -> bool) {
         let (waiting, _) = &mut *self.0.lock();
         for (wanted, answer) in std::mem::take(waiting) {
@@ -126,7 +131,8 @@ impl Behind {
         }
     }
 
-    /// The watch that has waited longest, and those that can share its read. `None`: nobody waits, and the calling task has to end.
+    /// Dequeues the longest-waiting watch and those that can share its read. Returns `None` if the queue is empty, in
+    /// which case the calling task must exit.
     fn take(&self) -> Option<(Waiter, Vec<Waiter>)> {
         let (waiting, tasks) = &mut *self.0.lock();
         waiting.retain(|(_, answer)| !answer.is_closed());
@@ -149,14 +155,15 @@ impl Behind {
     }
 }
 
-/// Reads pages until nobody waits.
+/// Reads pages until the queue is empty.
 async fn serve(service: Arc<WatchService>) {
     let read = async |question| service.changes(question, service.router.deadline(0)?).await;
     let (behind, has_leaders) =
         (&service.feeds.behind, |it: &Wanted| service.router.check_leaders(it.wish.filter.ranges()).is_ok());
     while let Some(((first, answer), others)) = behind.take() {
         let all: Vec<&Wanted> = [&first].into_iter().chain(others.iter().map(|it| &it.0)).collect();
-        // A partition may have lost its leader while they waited. All at once: a turn for each would keep this thread for seconds.
+        // A partition may have lost its leader while the watches were queued. Dismiss them together, because one
+        // iteration each would block this thread for seconds.
         if !all.iter().copied().all(has_leaders) {
             for waiter in others.into_iter().rev().chain([(first, answer)]) {
                 behind.0.lock().0.push_front(waiter);
@@ -164,7 +171,8 @@ async fn serve(service: Arc<WatchService>) {
             behind.dismiss(has_leaders);
             continue;
         }
-        // An error may hold for some of them only. Ranges of several partitions need the leaders of all.
+        // Ignore a failed shared read, because the error may apply to only some watches. Ranges that span partitions
+        // need a leader in each.
         let union = Some(question(&all))
             .filter(|union| !others.is_empty() && service.router.check_leaders(union.filter.ranges()).is_ok());
         let shared = match union {
@@ -183,7 +191,7 @@ async fn serve(service: Arc<WatchService>) {
             None if has_leaders(&first) => Read::Own(read(question(&[&first])).await),
             None => Read::Leaderless,
         });
-        // A read that is refused at once has not yielded.
+        // Yield explicitly, because a read that is rejected immediately does not.
         tokio::task::yield_now().await;
     }
 }

@@ -1,5 +1,5 @@
-//! A feed: while anybody watches a partition, one call waits at a reader for all. It gets the keys that have changed; the items are read only of those that
-//! somebody wants.
+//! Feeds changes to watches. While a partition is watched, a single long-polling call to a reader serves all of its
+//! watches. The call returns the changed keys, and items are then read only for the keys that a watch matches.
 
 use super::WatchService;
 use super::catch_up::Behind;
@@ -26,21 +26,22 @@ use std::time::Duration;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep};
 
-/// How long a call waits for a change, before the next one.
+/// The time for which one long-polling call waits for a change.
 pub(super) const WAIT: Duration = Duration::from_secs(1);
-/// Delay after a call that has failed.
+/// The delay after a failed call.
 pub(super) const RETRY_DELAY: Duration = Duration::from_millis(10);
-/// A node that is not known to have been up to date for so long says so.
+/// Watches are reported as stale if the node has not been confirmed up to date for this long.
 pub(super) const STALE_AFTER: Duration = Duration::from_secs(5);
-/// Bytes of a page of the index. Its keys are asked for in one call.
+/// The size of an index page. The items for its keys are requested in one call.
 const INDEX_BYTES: u32 = 64 << 10;
-/// So many watches are woken before their connections get a turn: clients read the first events while the others are encoded.
+/// The number of watches to wake before yielding to their connections, so that clients read the first events while the
+/// rest are encoded.
 const WAKE_AT_ONCE: usize = 128;
 
-/// The watches of a node.
+/// The feeds and other shared state of this node's watches.
 #[derive(Default)]
 pub(crate) struct Feeds {
-    /// Those that a task reads for, by their ranges. Locked before the watchers of any.
+    /// The feeds that have a reader task, by their ranges. Lock this before any feed's `watchers`.
     running: Mutex<HashMap<Ranges, Arc<Feed>>>,
     pub(super) usage: Mutex<Usage>,
     pub(super) behind: Behind,
@@ -49,27 +50,27 @@ pub(crate) struct Feeds {
 
 type Ranges = Vec<(Bytes, Bytes)>;
 
-/// The watches within one partition, or those of the same ranges in several.
+/// A source of changes shared by all watches within one partition, or by watches of identical ranges across several.
 pub(super) struct Feed {
     filter: Filter,
     pub(super) watchers: Mutex<Watchers>,
-    /// Whether its partition was split: its watches look for other feeds.
+    /// Whether the feed's partition was split, so its watches must move to other feeds.
     pub(super) is_outdated: AtomicBool,
 }
 
 impl Feeds {
-    /// How many watches there are.
+    /// Returns the number of open watches.
     pub(crate) fn watches(&self) -> u64 {
         self.usage.lock().watches
     }
 
-    /// Makes every watch look at its state again.
+    /// Wakes every watch so that it rechecks its state.
     pub(crate) fn wake_all(&self) {
         self.running.lock().values().for_each(|feed| feed.watchers.lock().wake_all());
     }
 
-    /// Adds a watch for the changes after `from`. All its partitions have reached `newest`, and are at most `age` old.
-    /// Returns its feed, and its id there.
+    /// Adds a watch for the changes after `from`, and returns its feed and its id in that feed. All of its partitions
+    /// must have reached `newest` and be at most `age` stale.
     pub(super) fn add(
         service: &Arc<WatchService>,
         wish: Arc<Wish>,
@@ -104,7 +105,8 @@ impl Feeds {
     }
 }
 
-/// Feeds the watches until there is none, and ends them when the node stops. `parts`: how many partitions the feed has at first.
+/// Runs a feed until it has no watches, and closes them if the node shuts down. `parts` is the feed's initial number of
+/// partitions.
 async fn run(service: Arc<WatchService>, feed: Arc<Feed>, parts: usize, age: Duration) {
     let mut phase = service.router.shutdown.watch();
     tokio::select! {
@@ -114,7 +116,7 @@ async fn run(service: Arc<WatchService>, feed: Arc<Feed>, parts: usize, age: Dur
 }
 
 async fn read_for(service: &WatchService, feed: &Feed, parts: usize, age: Duration) {
-    // How old the replicas were, and when that was.
+    // The last known staleness of the replicas, and the time at which it was measured.
     let mut known = (age, Instant::now());
     loop {
         let is_split = parts == 1 && service.router.parts_of(feed.filter.ranges()).len() > 1;
@@ -130,10 +132,10 @@ async fn read_for(service: &WatchService, feed: &Feed, parts: usize, age: Durati
                 return;
             }
             if service.router.is_shut_out() {
-                // No change will ever come. The error is retryable, so clients continue at another node.
+                // This node will receive no more changes. The error is retryable, so clients resume on another node.
                 watchers.end_all(&service.router.not_ready());
             }
-            // A watch without changes must not look up to date if it is not.
+            // An idle watch must not appear up to date when it is stale.
             watchers.set_stale(known.0 + known.1.elapsed() > STALE_AFTER);
             watchers.published()
         };
@@ -156,7 +158,8 @@ async fn read_for(service: &WatchService, feed: &Feed, parts: usize, age: Durati
                 }
             }
             InquiryError::Read(ReadError::Restoring) => feed.watchers.lock().end_all(&inquiry_error(error)),
-            // A replica that has moved is found on another node.
+            // Close the watches only if this node is not participating in the cluster. A replica that has moved is
+            // found on another node.
             InquiryError::Read(ReadError::NoReplica(_))
                 if service.router.view().is_none_or(|view| view.refused.is_some()) =>
             {
@@ -168,7 +171,7 @@ async fn read_for(service: &WatchService, feed: &Feed, parts: usize, age: Durati
     }
 }
 
-/// Waits for the next changes, and reads whole revisions of them without their items.
+/// Waits for the next changes and reads them as complete revisions, without their items.
 async fn read_index(service: &WatchService, feed: &Feed, after: Revision) -> Result<Aged, InquiryError> {
     let (mut after, mut changes) = (Position::after(after), Vec::new());
     loop {
@@ -188,7 +191,7 @@ async fn read_index(service: &WatchService, feed: &Feed, after: Revision) -> Res
     }
 }
 
-/// Reads the items of the changes that somebody wants, and gives them to the watches.
+/// Reads the items of the changes that any watch matches, and publishes them.
 async fn publish(service: &WatchService, feed: &Feed, index: ChangesPage) {
     let (mut wanted, upto) = (index.changes, index.upto.revision);
     let previous = {
@@ -209,7 +212,8 @@ async fn publish(service: &WatchService, feed: &Feed, index: ChangesPage) {
     }
 }
 
-/// Reads the items of the first revisions among these changes, so many as the buffer takes. Returns them, and up to which revision they go.
+/// Reads the items for as many leading revisions of these changes as fit in the buffer. Returns them and the last
+/// revision that they cover.
 async fn read_items(service: &WatchService, wanted: &[Change], previous: bool) -> (Vec<Change>, Revision) {
     let (Some(first), Some(last)) = (wanted.first(), wanted.last()) else {
         return (Vec::new(), Revision(0));
@@ -226,7 +230,7 @@ async fn read_items(service: &WatchService, wanted: &[Change], previous: bool) -
             detail,
             enough_bytes: u32::MAX,
         };
-        // After an error each watch reads for itself, and is told what stays wrong.
+        // After an error, each watch reads on its own and receives the error if it persists.
         let Some(page) = service.changes(question, deadline).await.ok().filter(|page| page.upto != after) else {
             break;
         };

@@ -1,15 +1,16 @@
-//! Finds the watches that a key may concern, without a look at each.
+//! Finds the watches that may match a key without scanning all of them.
 
 use bytes::Bytes;
 use mareedb_api::keys::after_prefix;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Watches by the prefix that all keys of a range share. Keys and prefixes are found at once; ranges that share little are all looked at.
+/// Indexes watches by the common prefix of each range. Key and prefix watches are found directly, whereas ranges with a
+/// short common prefix must all be checked.
 #[derive(Default)]
 pub(super) struct RangeIndex {
-    /// Not a hash map, which would stop all watches while it grows in one step.
+    /// The watch ids by prefix. A hash map would stall all watches while it resizes.
     by_prefix: BTreeMap<Bytes, BTreeSet<u64>>,
-    /// How many prefixes have each length.
+    /// The number of prefixes of each length.
     lengths: BTreeMap<usize, usize>,
 }
 
@@ -42,7 +43,8 @@ impl RangeIndex {
         }
     }
 
-    /// All watches that have one of the keys, and some others: sets of them, each with the numbers of its keys in order. One may be in several.
+    /// Returns a superset of the watches that match any of `keys`, as sets of ids, each with the ascending indices of
+    /// its keys. A watch may appear in several sets.
     pub(super) fn candidates<'a>(
         &'a self,
         keys: impl Iterator<Item = &'a [u8]>,

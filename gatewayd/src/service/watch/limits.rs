@@ -5,29 +5,31 @@ use mareedb_api::{ApiError, ErrorCode};
 use mareedb_ipc::wire::lasting::inquiry::Filter;
 use std::sync::Arc;
 
-/// The memory of a range in the filter and the index, besides its bounds.
+/// The memory overhead of a range in the filter and the index, excluding its bounds.
 const RANGE_BYTES: u64 = 400;
-/// The ranges of all watches may take this much for each of `limits.watches_max`.
+/// The memory budget for ranges, per watch that `limits.watches_max` allows.
 const RANGES_BYTES_PER_WATCH: u64 = 5 << 10;
-/// They may always take this much, which holds several of the largest watches.
+/// The minimum total budget for ranges, which fits several of the largest watches.
 const RANGES_BYTES_MIN: u64 = 4 << 20;
 
-/// What the watches of a node take.
+/// The resources used by this node's watches.
 #[derive(Default)]
 pub(super) struct Usage {
     pub(super) watches: u64,
     ranges_bytes: u64,
 }
 
-/// The place of one watch within the limits, until this is dropped.
+/// One watch's share of the limits, released on drop.
 pub(super) struct Reservation {
     service: Arc<WatchService>,
     ranges_bytes: u64,
 }
 
 impl Reservation {
+    /// Reserves capacity for a watch.
+    ///
     /// # Errors
-    /// OVERLOADED: a limit is reached.
+    /// Returns OVERLOADED if a limit has been reached.
     pub(super) fn take(service: &Arc<WatchService>, filter: &Filter) -> Result<Reservation, ApiError> {
         let ranges_bytes =
             filter.ranges().iter().map(|(start, end)| RANGE_BYTES + (start.len() + end.len()) as u64).sum();
@@ -35,17 +37,17 @@ impl Reservation {
         let bytes_max = watches_max.saturating_mul(RANGES_BYTES_PER_WATCH).max(RANGES_BYTES_MIN);
         let mut usage = service.feeds.usage.lock();
         if usage.watches >= watches_max {
-            let why = format!("this node has {watches_max} watches (limits.watches_max)");
+            let why = format!("this node has reached its limit of {watches_max} watches (limits.watches_max)");
             return Err(ApiError::new(ErrorCode::Overloaded, why)
-                .with_remedy("Watch at another node, or put several ranges into one watch."));
+                .with_remedy("Open the watch on another node, or combine several ranges into one watch."));
         }
         if usage.ranges_bytes + ranges_bytes > bytes_max {
             let why = format!(
-                "the ranges of this node's watches take the {} MiB that limits.watches_max gives them",
+                "this node has reached its memory limit of {} MiB for watch ranges (derived from limits.watches_max)",
                 bytes_max >> 20
             );
             return Err(ApiError::new(ErrorCode::Overloaded, why)
-                .with_remedy("Watch at another node, or watch a prefix in place of many keys."));
+                .with_remedy("Open the watch on another node, or watch a prefix instead of many keys."));
         }
         usage.watches += 1;
         usage.ranges_bytes += ranges_bytes;

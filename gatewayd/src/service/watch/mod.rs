@@ -1,5 +1,6 @@
-//! Watches (ADR 40). A watch is a filter and a cursor. Its changes come from a buffer that all share ([`feed`]), or, while it is behind that, from
-//! pages ([`catch_up`]). So a client that reads slowly costs a cursor, and nothing is lost with this process.
+//! Watches (ADR 40). A watch consists of a filter and a cursor. It gets its changes from a shared buffer ([`feed`]) or,
+//! while it lags behind that buffer, from paged reads ([`catch_up`]). A slow client therefore costs only a cursor, and
+//! no change is lost if this process exits.
 
 mod catch_up;
 mod feed;
@@ -33,20 +34,21 @@ use tokio::sync::Notify;
 use tokio::time::{Instant, Sleep, sleep};
 use watchers::{Next, Wish};
 
-/// Ranges of one watch.
+/// Maximum number of ranges in one watch.
 const RANGES_MAX: usize = 1024;
-/// Bytes of their bounds.
+/// Maximum total size of one watch's range bounds.
 const RANGES_BYTES_MAX: usize = 128 << 10;
-/// Progress is told after so long without a message, unless the client says otherwise.
+/// The default idle time after which a progress notification is sent.
 const PROGRESS_MS: u64 = 10_000;
 const PROGRESS_MS_RANGE: std::ops::RangeInclusive<u64> = 100..=60_000;
-/// With so many bytes a message ends after the revision at hand. That much is in memory for a client that does not read.
+/// The size at which a message ends after the current revision. A client that stops reading holds this much memory.
 const ENOUGH_BYTES: u32 = 12 << 10;
-/// Time that a new watch waits for a quorum to confirm that this node is up to date. After that it begins as stale.
+/// The time for which a new watch waits for a quorum to confirm that this node is up to date, before it starts as
+/// stale.
 const CONFIRMATION_LIMIT: Duration = Duration::from_secs(1);
-/// Digits of a cluster's id that name it, at least.
+/// Minimum number of digits in an abbreviated cluster id.
 pub(crate) const CLUSTER_DIGITS: usize = 8;
-/// What a client does whose watch cannot go on.
+/// The remedy for a watch that cannot be resumed.
 const READ_ANEW: &str = "List the keys again, and watch from the revision of that list.";
 
 /// Reads changes and delivers them to the open watches.
@@ -80,15 +82,15 @@ impl WatchService {
 fn filter(request: &v1::WatchRequest) -> Result<Filter, ApiError> {
     use v1::watch_request::Only as Given;
     if !(1..=RANGES_MAX).contains(&request.ranges.len()) {
-        return Err(ApiError::bad_request(format!("the watch has {} ranges, 1 to {RANGES_MAX}", request.ranges.len())));
+        return Err(ApiError::bad_request(format!("the watch has {} ranges, but must have 1 to {RANGES_MAX}", request.ranges.len())));
     }
     let ranges = request.ranges.iter().enumerate().map(|(at, range)| key_range(format_args!("ranges[{at}]"), range));
     let ranges: Vec<_> = ranges.collect::<Result<_, _>>()?;
     if let Some(at) = ranges.iter().position(|(start, end)| !end.is_empty() && end <= start) {
-        return Err(ApiError::bad_request(format!("ranges[{at}] has no keys: its end is not after its start")));
+        return Err(ApiError::bad_request(format!("ranges[{at}] is empty: its end must be after its start")));
     }
     if ranges.iter().map(|(start, end)| start.len() + end.len()).sum::<usize>() > RANGES_BYTES_MAX {
-        return Err(ApiError::bad_request(format!("the bounds of the ranges have more than {RANGES_BYTES_MAX} bytes")));
+        return Err(ApiError::bad_request(format!("the range bounds exceed the limit of {RANGES_BYTES_MAX} bytes in total")));
     }
     let only = match Given::try_from(request.only) {
         Ok(Given::All) => None,
@@ -96,7 +98,7 @@ fn filter(request: &v1::WatchRequest) -> Result<Filter, ApiError> {
         Ok(Given::Delete) => Some(Only::Deletions),
         Ok(Given::Expired) => Some(Only::Expired),
         Err(_) => {
-            return Err(ApiError::bad_request(format!("only is {}, which is no kind of changes", request.only)));
+            return Err(ApiError::bad_request(format!("`only` is {}, which is not a valid change type", request.only)));
         }
     };
     // Copied, because a slice would keep the whole request in memory for as long as the watch lasts.
@@ -104,7 +106,7 @@ fn filter(request: &v1::WatchRequest) -> Result<Filter, ApiError> {
     Ok(Filter::new(ranges.iter().map(copy).collect(), only))
 }
 
-/// A watch, which ends when it is dropped.
+/// An open watch. Dropping it cancels the watch.
 pub(crate) struct Watch {
     service: Arc<WatchService>,
     who: Who,
@@ -113,11 +115,11 @@ pub(crate) struct Watch {
     wish: Arc<Wish>,
     wake: Arc<Notify>,
     progress: Duration,
-    /// Ends when progress is due, or earlier: it is not set anew for each message.
+    /// Fires when a progress notification is due, or earlier, because it is not reset for each message.
     timer: Pin<Box<Sleep>>,
-    /// The first message, until it is sent.
+    /// The revision of the first message, until that is sent.
     first: Option<Revision>,
-    /// What the last message has said.
+    /// The `stale` flag of the last message.
     was_stale: bool,
     /// The version of the policy under which its permission was last checked.
     policy_version: u64,
@@ -130,13 +132,14 @@ impl Drop for Watch {
     }
 }
 
-/// WATCH-5: the error for a revision that no partition has reached. The watch would wait, and miss all changes until then.
+/// Builds the error for a revision that no partition has reached. Otherwise the watch would wait for that revision and
+/// miss all changes before it (WATCH-5).
 fn unknown_revision(from: Revision, newest: Revision) -> ApiError {
-    let why = format!("revision {from} is none of this cluster, whose newest is {newest}");
+    let why = format!("revision {from} does not exist in this cluster; the latest revision is {newest}");
     ApiError::new(ErrorCode::RevisionCompacted, why).with_remedy(READ_ANEW)
 }
 
-/// The revision after which a watch of these ranges begins, and one that all their partitions have reached.
+/// Returns the revision after which a watch starts, and a revision that all of its partitions have reached.
 async fn beginning(
     service: &WatchService,
     who: &Who,
@@ -165,18 +168,19 @@ async fn beginning(
         if !service.router.is_given_out(from, deadline).await? {
             return Err(unknown_revision(from, service.router.highest_seen()));
         }
-        // WATCH-7: else a later write could get an earlier revision.
+        // WATCH-7: advance all partitions to `from`, or a later write could get an earlier revision.
         service.router.reach_all(ranges, from, deadline).await?;
         return Ok((from, from));
     }
-    // Only a quorum can tell a revision that does not exist from one that this node lacks.
+    // Only a quorum can distinguish a nonexistent revision from one that this node has not yet applied.
     match service.router.replica_status(Fresh::Linearizable, deadline).await? {
         status if from > status.revision => Err(unknown_revision(from, status.revision)),
         _ => Ok((from, newest)),
     }
 }
 
-/// Returns how old this node's data of some ranges is at most. `known`: what was known without asking a quorum.
+/// Returns an upper bound on the staleness of this node's data for the filter's ranges. `known` is the bound that is
+/// available without contacting a quorum.
 async fn confirmed_age(router: &Router, filter: &Filter, known: Option<Duration>, deadline: Instant) -> Duration {
     if let Some(age) = known.filter(|age| *age <= STALE_AFTER) {
         return age;
@@ -188,7 +192,7 @@ async fn confirmed_age(router: &Router, filter: &Filter, known: Option<Duration>
 }
 
 impl Watch {
-    /// Begins a watch.
+    /// Opens a watch.
     pub(crate) async fn open(
         service: &Arc<WatchService>,
         who: &Who,
@@ -197,7 +201,7 @@ impl Watch {
         let (filter, deadline) = (filter(&request)?, service.router.deadline(request.timeout_ms)?);
         let progress_ms = if request.progress_ms == 0 { PROGRESS_MS } else { request.progress_ms };
         if !PROGRESS_MS_RANGE.contains(&progress_ms) {
-            return Err(ApiError::bad_request(format!("progress_ms is {progress_ms}, from 100 to 60000")));
+            return Err(ApiError::bad_request(format!("progress_ms is {progress_ms}, but must be between 100 and 60000")));
         }
         let policy_version = service.router.access.version();
         let (filter, permit) = service.router.authorize(who, "watch", filter, Fresh::Local, deadline).await?;
@@ -208,7 +212,7 @@ impl Watch {
         let begun = beginning(service, who, &request, &filter, deadline).await;
         let (from, newest) = permit.end_read(&filter, begun, |(from, _)| from.0, deadline).await?;
         let wish = Arc::new(Wish { filter, values: !request.keys_only, previous: request.previous });
-        // Who is too late is told so before the first message: over REST by the status.
+        // Detect a compacted revision before the first message, so that REST can report it in the HTTP status.
         let first = ChangesQuestion {
             after: Position::after(from),
             until: Revision(from.0.saturating_add(1)),
@@ -236,7 +240,7 @@ impl Watch {
         })
     }
 
-    /// Waits for the next message. After an error there is none.
+    /// Waits for the next message. No message follows an error.
     pub(crate) async fn next(&mut self) -> Result<v1::WatchResponse, ApiError> {
         if let Some(from) = self.first.take() {
             let is_stale = self.feed.watchers.lock().is_stale;
@@ -252,7 +256,7 @@ impl Watch {
             };
             let (changes, cursor) = match next {
                 Next::Changes(changes, cursor) => (changes, cursor),
-                // Boxed, since most watches wait, and would keep the memory of these.
+                // Boxed because most watches are idle and would otherwise hold this future's memory.
                 Next::Behind(cursor) => {
                     match Box::pin(self.own_page(&cursor, progress_at)).await.map_err(with_remedy)? {
                         Some(page) => page,
@@ -265,7 +269,8 @@ impl Watch {
                 }
             };
             if cursor.key.is_none() && self.feed.is_outdated.load(Ordering::Relaxed) {
-                // Its feed has several partitions now, and would hold it up for each of them.
+                // Switch feeds, because the old one now spans several partitions and any of them could delay this
+                // watch.
                 let age = if is_stale { STALE_AFTER * 2 } else { Duration::ZERO };
                 let (feed, id) = Feeds::add(
                     &self.service,
@@ -277,11 +282,11 @@ impl Watch {
                 self.feed.watchers.lock().remove(self.id);
                 (self.feed, self.id) = (feed, id);
             }
-            // WATCH-3: progress is the cursor of this very watch.
+            // WATCH-3: a progress notification reports this watch's own cursor.
             let has_message = !changes.is_empty() || is_stale != self.was_stale || Instant::now() >= progress_at;
             let policy_version = self.service.router.access.version();
             if std::mem::replace(&mut self.policy_version, policy_version) != policy_version || has_message {
-                // ACCESS-1: after the changes were read. Boxed like the above.
+                // ACCESS-1: check the permission after reading the changes. Boxed to keep idle watches small.
                 let need = self.wish.filter.need();
                 Box::pin(self.service.router.allow(&self.who, "watch", need, Fresh::Local, progress_at)).await?;
             }
@@ -297,7 +302,7 @@ impl Watch {
         }
     }
 
-    /// Its messages. An error is the last one.
+    /// Converts the watch into a stream of messages, which ends after the first error.
     pub(crate) fn into_stream(self) -> impl futures::Stream<Item = Result<v1::WatchResponse, ApiError>> {
         futures::stream::unfold(Some(self), async |watch| {
             let mut watch = watch?;
@@ -307,7 +312,8 @@ impl Watch {
         })
     }
 
-    /// Reads the changes behind the cursor, and moves it. `None`: there was no capacity for them; there may be now, or progress is due.
+    /// Reads the changes after the cursor and advances it. If there is no capacity for them, returns `None` once
+    /// capacity may be available or a progress notification is due.
     async fn own_page(
         &self,
         after: &Position,
@@ -326,7 +332,7 @@ impl Watch {
         }
         let has_moved = self.feed.watchers.lock().advance(self.id, &page.upto, page.rebuild)?;
         if !has_moved {
-            // storaged has restarted, and applies again what it had.
+            // storaged has restarted and is reapplying entries.
             sleep(feed::RETRY_DELAY).await;
         }
         Ok(Some((page.changes, page.upto)))
@@ -351,7 +357,8 @@ fn with_remedy(error: ApiError) -> ApiError {
     }
 }
 
-/// WATCH-5: refuses a revision of another cluster. `given`: its id, or the first digits; empty: any.
+/// Rejects a revision from another cluster (WATCH-5). `given` is a cluster id or a prefix of one. An empty string
+/// matches any cluster.
 pub(crate) fn check_cluster(router: &Router, given: &str) -> Result<(), ApiError> {
     match router.cluster_id() {
         own if own.starts_with(given) => Ok(()),
@@ -359,7 +366,7 @@ pub(crate) fn check_cluster(router: &Router, given: &str) -> Result<(), ApiError
         own => {
             let given = crate::text::bounded(given);
             let why = format!(
-                "the revision is one of the cluster {given}, and this is {own}, which may have been restored from it"
+                "the revision belongs to cluster {given}, but this is cluster {own}, which may have been restored from it"
             );
             Err(ApiError::new(ErrorCode::RevisionCompacted, why).with_remedy(READ_ANEW))
         }

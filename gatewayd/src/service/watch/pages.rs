@@ -1,4 +1,5 @@
-//! Reads a page of changes. Those of several partitions are merged up to the least of their clocks, and a clock that holds a change back is moved.
+//! Reads pages of changes. Changes from several partitions are merged up to the lowest of their clocks, and a clock
+//! that holds back a change is advanced.
 
 use super::WatchService;
 use crate::limits::admission::Kind;
@@ -15,25 +16,27 @@ use mareedb_ipc::wire::lasting::inquiry::{
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// Without a change a clock is moved when it is so far behind another one: the history of that one does not wait for ever.
+/// The lag at which a partition's clock is advanced even without a change, because the other partitions retain their
+/// history only for a limited time.
 const BEHIND_MS: u64 = 1_000;
-/// Bytes after which a merged page ends with the revision at hand.
+/// The size at which a merged page ends after the current revision.
 const PAGE_BYTES: usize = 1 << 20;
 
-/// A page, and how old the replicas are at most that it is from; `None`: that is not known.
+/// A page and, if known, an upper bound on the staleness of the replicas that it was read from.
 pub(super) type Aged = (ChangesPage, Option<Duration>);
 
 fn not_yet() -> InquiryError {
     ReadError::NotApplied.into()
 }
 
-/// Adds the page that follows.
+/// Appends the following page to `page`.
 fn extend(page: &mut ChangesPage, mut next: ChangesPage) {
     page.changes.append(&mut next.changes);
     *page = ChangesPage { changes: std::mem::take(&mut page.changes), ..next };
 }
 
-/// The revision that all partitions have to reach so that the watch gets on; `None`: it waits for a change. `has_waited`: none has come.
+/// Returns the revision that all partitions must reach for the watch to advance, or `None` if it should wait for a
+/// change. `has_waited` means that it has already waited for one.
 fn wanted_clock(pages: &[ChangesPage], until: Revision, has_waited: bool) -> Option<Revision> {
     let last = pages.iter().filter_map(|page| page.changes.last()).map(|change| change.revision).max();
     let (least, most) =
@@ -43,7 +46,7 @@ fn wanted_clock(pages: &[ChangesPage], until: Revision, has_waited: bool) -> Opt
     )
 }
 
-/// WATCH-7: one page of the pages of all partitions. It ends where the first of them does.
+/// Merges the pages of all partitions into one, which ends at the earliest of their ends (WATCH-7).
 fn merge(pages: Vec<ChangesPage>) -> Option<ChangesPage> {
     let first = pages.iter().min_by_key(|page| (page.upto.revision, page.upto.key.is_none(), page.upto.key.clone()))?;
     let mut all = ChangesPage {
@@ -67,7 +70,8 @@ fn merge(pages: Vec<ChangesPage>) -> Option<ChangesPage> {
         bytes += change.bytes();
         all.changes.push(change);
     }
-    // WATCH-1: a page that ends within a revision has no other one. A client would hold those back, too, and lose them with its connection.
+    // WATCH-1: a page that ends within a revision must contain no other revision. A client would hold those back too,
+    // and lose them if its connection closed.
     let split = all.upto.revision;
     if all.upto.key.is_some() && all.changes.first().is_some_and(|it| it.revision < split) {
         all.changes.retain(|it| it.revision < split);
@@ -77,12 +81,12 @@ fn merge(pages: Vec<ChangesPage>) -> Option<ChangesPage> {
 }
 
 impl WatchService {
-    /// Reads a page of changes, again and again until that succeeds, fails for good, or `deadline` has come.
+    /// Reads a page of changes, retrying until the read succeeds, fails permanently or reaches `deadline`.
     pub(super) async fn changes(&self, question: ChangesQuestion, deadline: Instant) -> Result<ChangesPage, ApiError> {
         Ok(self.aged_changes(question, deadline).await?.0)
     }
 
-    /// The same, with the age of the replicas that were read.
+    /// Reads a page like [`Self::changes`], and also returns the staleness of the replicas that were read.
     pub(super) async fn aged_changes(&self, question: ChangesQuestion, deadline: Instant) -> Result<Aged, ApiError> {
         loop {
             if self.router.view().is_some_and(|view| view.lacks_data || view.quarantine.is_some()) {
@@ -101,7 +105,7 @@ impl WatchService {
         }
     }
 
-    /// One attempt. `waits`: for a change until `until`, if there is none yet.
+    /// Makes one attempt to read a page. If `waits` is set and there is no change yet, waits for one until `until`.
     pub(super) async fn try_changes(
         &self,
         question: &ChangesQuestion,
@@ -133,9 +137,9 @@ impl WatchService {
                 waiting.push(wait(at, pages[at].upto.clone()));
             }
         }
-        // WATCH-7: progress reaches each revision that a read may have shown.
+        // WATCH-7: progress must reach every revision that a read may have returned.
         if let Some(wanted) = wanted_clock(&pages, question.until, waits) {
-            // The wait may have taken all of its time.
+            // Extend the deadline, because the wait may have used it up.
             let until = until.max(Instant::now() + super::feed::WAIT);
             let mut moved = Vec::new();
             for (part, page) in parts
@@ -158,7 +162,7 @@ impl WatchService {
         Ok((merge(pages).ok_or_else(not_yet)?, age))
     }
 
-    /// The changes of one partition after a place.
+    /// Reads the changes of one partition after a position.
     async fn page_of(
         &self,
         part: &Part,
@@ -181,9 +185,9 @@ impl WatchService {
         let lacks_previous = std::mem::take(&mut page.lacks_previous);
         if let Some(change) = page.changes.first_mut().filter(|_| lacks_previous) {
             let query = Query::Get { key: change.key.clone(), revision: Some(Revision(change.revision.0 - 1)) };
-            // The key has matched the watch's filter.
+            // The read is authorized because the key matched the watch's filter.
             let query = Authorized::internal(query);
-            // Boxed, since it is rare.
+            // Boxed because this case is rare.
             let found =
                 Box::pin(self.router.read_in_one(Kind::Other, &change.key, &query, Freshness::Stale, until)).await;
             let oldest = change.revision;
@@ -195,7 +199,7 @@ impl WatchService {
                 }
             };
             change.previous = found.map_err(is_gone)?.items.pop();
-            // As in other changes: the end of a lease is not a part of the past.
+            // Clear the lease's expiry time, as in other changes, because it is not part of the history.
             let expiry = change.previous.as_mut().and_then(|item| item.expiry.as_mut());
             if let Some(expiry) = expiry.filter(|expiry| expiry.lease != 0) {
                 expiry.unix_ms = 0;

@@ -1,7 +1,7 @@
-//! WATCH-6: tracks the replicas from which this node's watches have read, and notices when one turns out to be wrong.
+//! Tracks the replicas that this node's watches have read from, and detects when one turns out to be faulty (WATCH-6).
 //!
-//! A node without a replica of a partition reads from its leader. That replica may be found wrong after it has stopped
-//! leading, so it is still checked for as long as this node has watches.
+//! A node without a replica of a partition reads from the partition's leader. That replica may be found faulty after it
+//! has lost leadership, so it is checked for as long as this node has watches.
 
 use super::WatchService;
 use futures::future::join_all;
@@ -15,16 +15,16 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
-/// The pause between two rounds of checks, and the time limit of a check.
+/// The interval between rounds of checks, and the timeout of each check.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// Replicas that are checked in one round.
+/// Maximum number of replicas checked per round.
 const CHECKS_AT_ONCE: usize = 64;
 
 /// A group's replica on a node.
 type Source = (GroupId, NodeId);
 
 struct Known {
-    /// Identifies its last rebuild.
+    /// Identifies the replica's last rebuild.
     rebuild: Option<u64>,
     asked_at: Instant,
 }
@@ -36,7 +36,8 @@ pub(super) struct Sources {
 }
 
 impl Sources {
-    /// How many replicas were quarantined or rebuilt after they were read. Watches end when this changes.
+    /// Returns the number of replicas that were quarantined or rebuilt after being read. Watches are closed when it
+    /// changes.
     pub(super) fn found_wrong(&self) -> u64 {
         self.found_wrong
     }
@@ -46,7 +47,7 @@ impl Sources {
         let is_wrong = match response {
             Ok(Answer::Changes(page)) => {
                 let before = self.known.insert(source, Known { rebuild: page.rebuild, asked_at: Instant::now() });
-                // A new replica on the same node has had no rebuild.
+                // A missing rebuild id is not a fault: a new replica on the same node has never been rebuilt.
                 page.rebuild.is_some() && before.is_some_and(|before| before.rebuild != page.rebuild)
             }
             Err(InquiryError::Quarantined(_)) => self.known.remove(&source).is_some(),
@@ -59,7 +60,7 @@ impl Sources {
         self.found_wrong += u64::from(is_wrong);
     }
 
-    /// The replicas that were not asked for the longest time. They count as asked now.
+    /// Returns the least recently queried replicas that are due for a check, and marks them as queried.
     fn take_due(&mut self) -> Vec<Source> {
         let mut due: Vec<_> = self.known.iter_mut().filter(|(_, it)| it.asked_at.elapsed() > CHECK_INTERVAL).collect();
         due.sort_unstable_by_key(|(_, known)| known.asked_at);

@@ -1,4 +1,5 @@
-//! The watches and their buffer against a list of changes, with watches that come at any moment and read at any pace.
+//! Tests the watchers and their buffer against a reference log, with watches that start at any time and read at any
+//! pace.
 
 use super::watchers::{Next, Watchers, Wish};
 use crate::router::Authorized;
@@ -12,15 +13,16 @@ use std::sync::Arc;
 
 #[derive(Clone, Debug)]
 enum Step {
-    /// A transaction writes these keys, or deletes those that are `true`.
+    /// A transaction puts these keys, or deletes those that map to `true`.
     Write(std::collections::BTreeMap<u8, bool>),
-    /// The feed takes its next step: it matches, or it publishes and has read the items of so many revisions.
+    /// The feed takes its next step. It either matches changes, or publishes them with the items of this many
+    /// revisions.
     Feed(usize),
-    /// The feed cannot read on.
+    /// The feed cannot continue reading and skips ahead.
     Skip,
-    /// A watch begins, so many revisions back.
+    /// A watch starts the given number of revisions in the past.
     Add(Vec<(u8, u8)>, Option<Only>, u64),
-    /// The watch with this number reads, if there is capacity.
+    /// The watch at this index reads. The flag indicates whether there is capacity.
     Read(usize, bool),
 }
 
@@ -89,7 +91,7 @@ impl World {
                 (page, upto)
             }
         };
-        assert!(cursor.key.is_none() || changes.iter().all(|it| it.revision == cursor.revision), "a part stands alone");
+        assert!(cursor.key.is_none() || changes.iter().all(|it| it.revision == cursor.revision), "a partial revision must be alone in its message");
         assert!(cursor.whole() >= client.told, "WATCH-4");
         client.got.extend(changes);
         client.told = cursor.whole();

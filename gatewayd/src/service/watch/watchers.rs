@@ -1,4 +1,4 @@
-//! The cursors of all watches, and the buffer of changes that they share. No input or output.
+//! The cursors of a feed's watches and their shared buffer of changes. This module performs no I/O.
 
 use super::READ_ANEW;
 use super::index::RangeIndex;
@@ -11,12 +11,12 @@ use std::ops::Range;
 use std::sync::Arc;
 use tokio::sync::Notify;
 
-/// Bytes of the buffer. Tests let watches fall out of it.
+/// The capacity of the shared buffer. It is small in tests so that watches fall behind it.
 pub(super) const BUFFER_BYTES: usize = if cfg!(test) { 2_000 } else { 16 << 20 };
-/// A revision with more bytes takes several messages.
+/// Maximum message size. A larger revision is split across messages.
 const MESSAGE_BYTES_MAX: usize = if cfg!(test) { 400 } else { 1 << 20 };
 
-/// What a watch is for.
+/// The changes that a watch subscribes to, and the data to include with them.
 pub(super) struct Wish {
     pub(super) filter: Authorized<Filter>,
     pub(super) values: bool,
@@ -24,20 +24,20 @@ pub(super) struct Wish {
 }
 
 impl Wish {
-    /// How many ranges it has, and the bytes of their bounds.
+    /// Returns the number of ranges and the total size of their bounds.
     pub(super) fn size(&self) -> (usize, usize) {
         let ranges = self.filter.ranges();
         (ranges.len(), ranges.iter().map(|(start, end)| start.len() + end.len()).sum())
     }
 
-    /// The first and the last of the changes with these numbers that it is for.
+    /// Returns the first and last of the given indices whose changes match the filter.
     fn wanted(&self, changes: &[Change], numbers: &[usize]) -> Option<(usize, usize)> {
         let mut wanted = numbers.iter().copied().filter(|at| self.filter.matches(&changes[*at].key, changes[*at].kind));
         let first = wanted.next()?;
         Some((first, wanted.next_back().unwrap_or(first)))
     }
 
-    /// A change that was read for several, without what is not wanted.
+    /// Copies a shared change, omitting the data that this watch did not request.
     pub(super) fn shape(&self, change: &Change) -> Change {
         let mut change = change.clone();
         change.previous.take_if(|_| !self.previous);
@@ -50,14 +50,14 @@ impl Wish {
 
 struct Watcher {
     wish: Arc<Wish>,
-    /// All up to here was sent. It only grows (WATCH-4).
+    /// The position up to which all changes have been sent. It never moves backwards (WATCH-4).
     cursor: Position,
-    /// The buffer may lack its changes up to this revision.
+    /// The revision up to which this watch's changes may be missing from the buffer.
     unbuffered: Revision,
-    /// The numbers in the buffer among which it has changes to send.
+    /// The range of buffer sequence numbers that contains this watch's unsent changes.
     pending: Range<u64>,
     wake: Arc<Notify>,
-    /// Why it has ended.
+    /// The error that closed the watch.
     error: Option<Box<ApiError>>,
 }
 
@@ -70,7 +70,7 @@ impl Watcher {
         self.pending.is_empty() && !self.is_behind()
     }
 
-    /// Moves the cursor of a watch with nothing to send to the last revision that was published.
+    /// Advances an idle watch's cursor to the last published revision.
     fn catch_up(&mut self, published: Revision) {
         if self.is_idle() && self.cursor.whole() < published {
             self.cursor = Position::after(published);
@@ -78,13 +78,13 @@ impl Watcher {
     }
 }
 
-/// What a watch does next.
+/// The next action of a watch.
 pub(super) enum Next {
-    /// It sends these changes, which may be none. Its cursor is this.
+    /// Send these changes, which may be empty. The position is the new cursor.
     Changes(Vec<Change>, Position),
-    /// It reads a page of its own from this cursor.
+    /// Read a catch-up page from this cursor.
     Behind(Position),
-    /// It waits for capacity. Its cursor is this.
+    /// Wait for capacity. The position is the current cursor.
     NoCapacity(Position),
 }
 
@@ -93,27 +93,27 @@ pub(super) struct Watchers {
     all: HashMap<u64, Watcher>,
     index: RangeIndex,
     next_id: u64,
-    /// Changes that some watch wants, in order.
+    /// The changes that match at least one watch, in order.
     buffer: VecDeque<Change>,
-    /// The number of the first one.
+    /// The sequence number of the first buffered change.
     first: u64,
     bytes: usize,
-    /// The revision of the last one that has left the buffer.
+    /// The revision of the last change evicted from the buffer.
     evicted: Revision,
-    /// The changes up to here were compared with the watches that there were.
+    /// The revision up to which changes have been matched against the watches that existed at the time.
     matched: Revision,
-    /// Those up to here are in the buffer, or their watches know that they are not.
+    /// The revision up to which each matching change is either buffered or marked as unbuffered for its watches.
     published: Revision,
-    /// Names the last rebuild of the replica that all this is from.
+    /// Identifies the last rebuild of the replica that the changes were read from.
     rebuild: Option<u64>,
-    /// Whether this node is not known to be up to date.
+    /// Whether this node may be out of date.
     pub(super) is_stale: bool,
-    /// Of the watches that have got something to do since [`Watchers::take_wakes`].
+    /// The notifiers of the watches that have become ready since the last [`Watchers::take_wakes`].
     wakes: Vec<Arc<Notify>>,
 }
 
 impl Watchers {
-    /// Without watches, at this revision of a replica with this last rebuild.
+    /// Resets to an empty state at revision `newest` of a replica whose last rebuild is `rebuild`.
     pub(super) fn begin(&mut self, newest: Revision, rebuild: Option<u64>) {
         *self = Watchers { next_id: self.next_id, matched: newest, published: newest, rebuild, ..Watchers::default() };
     }
@@ -126,7 +126,8 @@ impl Watchers {
         self.published
     }
 
-    /// Adds a watch for the changes after a revision. Those that were matched without it, it reads for itself.
+    /// Adds a watch for the changes after `from`. The watch uses catch-up reads for changes matched before it was
+    /// added.
     pub(super) fn add(&mut self, wish: Arc<Wish>, from: Revision, wake: Arc<Notify>) -> u64 {
         self.next_id += 1;
         self.index.add(self.next_id, wish.filter.ranges());
@@ -142,7 +143,8 @@ impl Watchers {
         }
     }
 
-    /// Keeps of all changes up to a revision those that some watch wants. Returns whether one of those wants previous items.
+    /// Filters the changes up to `upto`, retaining those that match a watch. Returns whether a matching watch requests
+    /// previous items.
     pub(super) fn keep_wanted(&mut self, changes: &mut Vec<Change>, upto: Revision) -> bool {
         self.matched = self.matched.max(upto);
         let (mut are_wanted, mut previous) = (vec![false; changes.len()], false);
@@ -159,7 +161,8 @@ impl Watchers {
         previous
     }
 
-    /// Publishes all that is wanted up to a revision: whole revisions with their items, then others that were too large to be read for all.
+    /// Publishes the matching changes up to `upto`. `read` holds complete revisions with their items, and `unread`
+    /// holds the later changes that were too large for the shared read.
     pub(super) fn publish(&mut self, read: Vec<Change>, unread: &[Change], upto: Revision) {
         let next = self.first + self.buffer.len() as u64;
         self.notify(&read, |watcher, first, last| {
@@ -178,7 +181,8 @@ impl Watchers {
         self.published = self.published.max(upto);
     }
 
-    /// Marks each watch with the numbers of the first and the last change that it wants; several times if it has several ranges.
+    /// Calls `mark` for each watch with the indices of its first and last matching change. A watch with several ranges
+    /// may be marked several times.
     fn notify(&mut self, changes: &[Change], mark: impl Fn(&mut Watcher, usize, usize)) {
         for (ids, numbers) in self.index.candidates(changes.iter().map(|change| &change.key[..])) {
             for id in ids {
@@ -193,12 +197,13 @@ impl Watchers {
         }
     }
 
-    /// What has to be notified after [`Watchers::publish`].
+    /// Returns the notifiers that the caller must signal after [`Watchers::publish`].
     pub(super) fn take_wakes(&mut self) -> Vec<Arc<Notify>> {
         std::mem::take(&mut self.wakes)
     }
 
-    /// The changes up to a revision could not be read for all. Each watch tries for itself, and is told if they are gone (WATCH-1).
+    /// Skips the changes up to `revision`, which the feed could not read. Each watch reads them on its own and gets an
+    /// error if they have been compacted (WATCH-1).
     pub(super) fn skip_to(&mut self, revision: Revision) {
         for watcher in self.all.values_mut() {
             watcher.catch_up(self.published);
@@ -208,7 +213,7 @@ impl Watchers {
         (self.matched, self.published) = (self.matched.max(revision), self.published.max(revision));
     }
 
-    /// Ends all watches.
+    /// Closes all watches with the given error.
     pub(super) fn end_all(&mut self, error: &ApiError) {
         for watcher in self.all.values_mut() {
             watcher.error.get_or_insert_with(|| Box::new(error.clone()));
@@ -216,13 +221,14 @@ impl Watchers {
         }
     }
 
-    /// WATCH-6: a copy that had to be replaced may have told what never was. Its watches end, so that their clients read anew.
+    /// Closes all watches so that their clients list the keys again, because a faulty replica may have reported changes
+    /// that never happened (WATCH-6).
     pub(super) fn distrust(&mut self) {
         let why = "a replica that this node's watches have read from was quarantined or rebuilt, so earlier events may be wrong";
         self.end_all(&ApiError::new(ErrorCode::RevisionCompacted, why).with_remedy(READ_ANEW));
     }
 
-    /// To be called with what each page says of the replica's last rebuild.
+    /// Invalidates the watches if the replica was rebuilt. Call this with the `rebuild` field of every page.
     pub(super) fn check_rebuild(&mut self, rebuild: Option<u64>) {
         if std::mem::replace(&mut self.rebuild, rebuild) != rebuild {
             self.distrust();
@@ -239,29 +245,30 @@ impl Watchers {
         self.all.values().for_each(|watcher| watcher.wake.notify_one());
     }
 
-    /// Whether a watch is woken when it has something to do.
+    /// Whether a watch is idle, in which case it is woken when it has work.
     pub(super) fn is_idle(&self, id: u64) -> bool {
         self.all[&id].is_idle()
     }
 
-    /// Moves a cursor to the end of a page that the watch has read for itself. Returns whether that is further.
+    /// Moves a watch's cursor to the end of a catch-up page. Returns whether the cursor moved.
     pub(super) fn advance(&mut self, id: u64, upto: &Position, rebuild: Option<u64>) -> Result<bool, ApiError> {
         self.check_rebuild(rebuild);
-        let watcher = self.all.get_mut(&id).expect("a watch is removed when it is dropped");
+        let watcher = self.all.get_mut(&id).expect("a watch stays registered until it is dropped");
         match &watcher.error {
             Some(error) => Err(ApiError::clone(error)),
             None => Ok(std::mem::replace(&mut watcher.cursor, upto.clone()) != *upto),
         }
     }
 
-    /// Takes the next changes of a watch, if their bytes fit: whole revisions until they are `enough_bytes`, or a part of a large one.
+    /// Returns a watch's next changes if `fits` accepts their size: either complete revisions until `enough_bytes` is
+    /// reached, or part of one large revision.
     pub(super) fn next(
         &mut self,
         id: u64,
         enough_bytes: usize,
         fits: impl Fn(usize) -> bool,
     ) -> Result<Next, ApiError> {
-        let watcher = self.all.get_mut(&id).expect("a watch is removed when it is dropped");
+        let watcher = self.all.get_mut(&id).expect("a watch stays registered until it is dropped");
         if let Some(error) = &watcher.error {
             return Err(ApiError::clone(error));
         }
@@ -273,10 +280,11 @@ impl Watchers {
             return Ok(Next::Behind(watcher.cursor.clone()));
         }
         let (mut changes, mut bytes, mut end) = (Vec::<Change>::new(), 0, None);
-        // Where the last revision among them begins, there and in the buffer, and the bytes before.
+        // The start of the last revision in `changes`: its index there, its buffer sequence number, and the bytes
+        // before it.
         let mut last_begins = (0, 0, 0);
         for number in watcher.pending.clone() {
-            let change = &self.buffer[usize::try_from(number - self.first).expect("it is in memory")];
+            let change = &self.buffer[usize::try_from(number - self.first).expect("a buffer offset fits in a usize")];
             if !watcher.cursor.is_before(change.revision, &change.key)
                 || !watcher.wish.filter.matches(&change.key, change.kind)
             {

@@ -1,4 +1,4 @@
-//! The gRPC service of users and rights.
+//! The gRPC service for users and permissions.
 
 use super::{Answer, Handlers, who_of, with_timeout};
 use mareedb_api::v1;

@@ -1,4 +1,4 @@
-//! The gRPC service of backups.
+//! The gRPC backup service.
 
 use super::{Answer, Handlers, with_timeout};
 use mareedb_api::v1;

@@ -1,4 +1,4 @@
-//! The gRPC service of the cluster: its status, members and licence.
+//! The gRPC cluster service: status, membership and licence.
 
 use super::{Answer, Handlers};
 use crate::auth::Who;

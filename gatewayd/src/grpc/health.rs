@@ -1,4 +1,4 @@
-//! gRPC's health service (grpc.health.v1).
+//! The standard gRPC health service (grpc.health.v1).
 
 use crate::router::Router;
 use futures::stream::{BoxStream, StreamExt, unfold};
@@ -10,17 +10,17 @@ use tonic_health::pb::health_check_response::ServingStatus;
 use tonic_health::pb::health_server::{Health, HealthServer};
 use tonic_health::pb::{HealthCheckRequest, HealthCheckResponse};
 
-/// Answers by the state of the whole node.
+/// Reports the readiness of the node as a whole.
 pub(super) struct Service {
     router: Arc<Router>,
 }
 
-/// The service, to be added to the routes.
+/// Creates the health service.
 pub(super) fn service(router: Arc<Router>) -> HealthServer<Service> {
     HealthServer::new(Service { router })
 }
 
-/// Whether a service of this name has a status. The empty name is the whole server's.
+/// Returns whether the named service has a health status. The empty name refers to the whole server.
 fn is_known(service: &str) -> bool {
     ["", <KvServer<()> as NamedService>::NAME].contains(&service)
 }
@@ -40,14 +40,15 @@ fn answer(status: ServingStatus) -> HealthCheckResponse {
 impl Health for Service {
     async fn check(&self, request: Request<HealthCheckRequest>) -> Result<Response<HealthCheckResponse>, Status> {
         if !is_known(&request.get_ref().service) {
-            return Err(Status::not_found("there is no such service"));
+            return Err(Status::not_found("unknown service"));
         }
         Ok(Response::new(answer(status(&self.router))))
     }
 
     type WatchStream = BoxStream<'static, Result<HealthCheckResponse, Status>>;
 
-    /// One answer at once, and one at each change, until the client or the node ends. An unknown service has a status of its own.
+    /// Streams the current status and every change until the client disconnects or the node stops. An unknown service
+    /// is reported as `ServiceUnknown`.
     async fn watch(&self, request: Request<HealthCheckRequest>) -> Result<Response<Self::WatchStream>, Status> {
         let router = self.router.clone();
         let known = is_known(&request.get_ref().service);
@@ -67,7 +68,7 @@ impl Health for Service {
                 tokio::select! {
                     Ok(()) = view.changed() => {}
                     Ok(()) = shutdown.changed() => {}
-                    // The process ends.
+                    // The process is exiting.
                     else => return None,
                 }
             }
@@ -104,7 +105,7 @@ mod tests {
         assert_eq!(next_status(&mut all).await, ServingStatus::NotServing);
         assert!(strange.next().now_or_never().is_none());
         node.router.shutdown.stop();
-        assert!(all.next().await.is_none(), "the stream ends with the node");
+        assert!(all.next().await.is_none(), "the stream closes when the node stops");
         let request = HealthCheckRequest { service: "no.such.Service".to_owned() };
         let refused = service.check(Request::new(request)).await.unwrap_err();
         assert_eq!(refused.code(), tonic::Code::NotFound);

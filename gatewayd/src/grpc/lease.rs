@@ -1,4 +1,4 @@
-//! The gRPC service of leases.
+//! The gRPC lease service.
 
 use super::{Answer, Handlers};
 use mareedb_api::v1;

@@ -1,4 +1,4 @@
-//! The gRPC service of locks.
+//! The gRPC lock service.
 
 use super::{Answer, Handlers};
 use mareedb_api::v1;

@@ -39,14 +39,14 @@ use std::sync::Arc;
 use tonic::service::{Routes, RoutesBuilder};
 use tonic::{Code, Request, Response, Status};
 
-/// Prefix of the paths of our services.
+/// The path prefix of all Maree-DB services.
 pub const PATHS: &str = "/mareedb.v1.";
-/// Calls of the service `Cluster` that change nothing.
+/// The read-only methods of the `Cluster` service.
 const READS: [&str; 6] = ["Bft", "Status", "Overview", "History", "Elections", "Jobs"];
-/// Calls of the service `Trust` that change something.
+/// The mutating methods of the `Trust` service.
 const ORDERS: [&str; 3] = ["Seal", "Rebuild", "Release"];
 
-/// Whether the call of this path changes the cluster.
+/// Returns whether the method at `path` modifies the cluster.
 pub(crate) fn changes_cluster(path: &str) -> bool {
     let call = path.strip_prefix("/mareedb.v1.Cluster/");
     let order = path.strip_prefix("/mareedb.v1.Trust/");
@@ -55,7 +55,7 @@ pub(crate) fn changes_cluster(path: &str) -> bool {
         || path.strip_prefix("/mareedb.v1.Partitioning/").is_some_and(|call| call != "List")
 }
 
-/// Part of a client's deadline that is kept to send the answer; at most a tenth.
+/// The time reserved from a client's deadline for sending the response, capped at a tenth of the deadline.
 const ANSWER_MS_MAX: u64 = 100;
 
 type Answer<T> = Result<Response<T>, Status>;
@@ -69,7 +69,7 @@ struct Handlers {
     console: Arc<Console>,
 }
 
-/// The services as routes.
+/// Builds the routes of all gRPC services.
 pub(crate) fn routes(
     router: &Arc<Router>,
     services: &Arc<Services>,
@@ -96,13 +96,13 @@ pub(crate) fn routes(
         .add_service(TrustServer::new(handlers.clone()))
         .add_service(VitalsServer::new(handlers.clone()))
         .add_service(health::service(router.clone()));
-    // Older clients know only the older version.
+    // Older clients support only v1alpha.
     let reflection = reflection().build_v1().and_then(|new| Ok((new, reflection().build_v1alpha()?)));
     match reflection {
         Ok((new, old)) => {
             builder.add_service(new).add_service(old);
         }
-        Err(error) => tracing::error!(%error, "no gRPC reflection"),
+        Err(error) => tracing::error!(%error, "failed to enable gRPC reflection"),
     }
     let for_txn = handlers.clone();
     let txn = axum::routing::any(move |request| txn(for_txn, request));
@@ -110,7 +110,7 @@ pub(crate) fn routes(
     builder.routes().into_axum_router().route(watch::PATH, watch).route("/mareedb.v1.Kv/Txn", txn).into()
 }
 
-/// `Kv.Txn`, whose operations are counted before they are decoded.
+/// Serves `Kv.Txn` with a codec that counts the operations before decoding them.
 async fn txn(handlers: Handlers, request: axum::extract::Request) -> http::Response<tonic::body::Body> {
     let grpc = tonic::server::Grpc::new(Counted::new(decoding::OF_REQUEST));
     let mut grpc = grpc.max_decoding_message_size(handlers.router.body_bytes_max());
@@ -123,12 +123,12 @@ fn reflection() -> tonic_reflection::server::Builder<'static> {
         .register_encoded_file_descriptor_set(tonic_health::pb::FILE_DESCRIPTOR_SET)
 }
 
-/// The caller, as the gate has found it.
+/// Returns the caller that the middleware attached to the request.
 fn who_of<T>(request: &Request<T>) -> Who {
-    request.extensions().get().cloned().expect("each request passes the gate")
+    request.extensions().get().cloned().expect("the middleware sets the caller")
 }
 
-/// The message of a request, with a timeout.
+/// Extracts the request message, deriving its timeout from `grpc-timeout` if it has none.
 fn with_timeout<T>(router: &Router, request: Request<T>, timeout_ms: fn(&mut T) -> &mut u64) -> T {
     let given = request.metadata().get("grpc-timeout");
     let given = given.and_then(|text| parse_timeout_ms(text.to_str().ok()?));
@@ -137,7 +137,8 @@ fn with_timeout<T>(router: &Router, request: Request<T>, timeout_ms: fn(&mut T) 
     request
 }
 
-/// What is left of the client's deadline (`grpc-timeout`) replaces a missing `timeout_ms`, so that the answer comes before the client gives up.
+/// Derives a missing `timeout_ms` from the client's deadline (`grpc-timeout`), leaving time for the response to arrive
+/// before the client gives up.
 pub(crate) fn fill_timeout(router: &Router, given: Option<u64>, timeout_ms: &mut u64) {
     if let Some(ms) = given.filter(|_| *timeout_ms == 0) {
         let answer_ms = (ms / 10).min(ANSWER_MS_MAX);
@@ -145,7 +146,7 @@ pub(crate) fn fill_timeout(router: &Router, given: Option<u64>, timeout_ms: &mut
     }
 }
 
-/// Parses a `grpc-timeout`, up to eight digits and a unit, to milliseconds.
+/// Parses a `grpc-timeout` value (up to eight digits and a unit) into milliseconds.
 pub(crate) fn parse_timeout_ms(text: &str) -> Option<u64> {
     let (number, unit) = text.split_at_checked(text.len().checked_sub(1)?)?;
     let number: u64 = number.parse().ok()?;
@@ -161,7 +162,7 @@ pub(crate) fn parse_timeout_ms(text: &str) -> Option<u64> {
 }
 
 impl Handlers {
-    /// Who asks, and the message with the client's deadline as its timeout.
+    /// Returns the caller and the request message, whose timeout defaults to the client's deadline.
     fn open<T>(&self, request: Request<T>, timeout_ms: fn(&mut T) -> &mut u64) -> (Who, T) {
         (who_of(&request), with_timeout(&self.router, request, timeout_ms))
     }
@@ -181,14 +182,14 @@ impl Handlers {
 #[derive(Debug)]
 struct RangeLeft {
     request: v1::RangeRequest,
-    /// Most items that are still to be sent.
+    /// The maximum number of items still to be sent.
     left: u64,
-    /// Approximate bytes of the page before; `None`: there was none.
+    /// The approximate size of the previous page, or `None` before the first page.
     last_page_bytes: Option<usize>,
 }
 
 impl RangeLeft {
-    /// The whole range of a request.
+    /// Starts with the entire requested range.
     fn of(request: v1::RangeRequest) -> RangeLeft {
         let left = match request.limit {
             0 => u64::MAX,
@@ -197,12 +198,12 @@ impl RangeLeft {
         RangeLeft { request, left, last_page_bytes: None }
     }
 
-    /// Reads one page, and returns what is left after it.
+    /// Reads one page and returns it with the remaining range.
     async fn next_page(self, kv: &KvService, who: &Who) -> Result<(v1::RangeResponse, Option<RangeLeft>), ApiError> {
         let RangeLeft { mut request, left, last_page_bytes } = self;
         let deadline = kv.router.deadline(request.timeout_ms)?;
-        // A stream that has begun waits for capacity rather than to fail, and reads no page in vain. The page takes its own after this is
-        // released.
+        // Once a stream has started, it waits for capacity instead of failing or reading a page that it cannot send.
+        // The page acquires its own capacity after this reservation is released.
         let _capacity = match last_page_bytes {
             None => None,
             Some(bytes) => {
@@ -223,13 +224,14 @@ impl RangeLeft {
     }
 }
 
-/// Approximate bytes of an item in a message.
+/// Returns the approximate encoded size of an item.
 fn approximate_bytes(item: &v1::Item) -> usize {
     const NUMBERS: usize = 40;
     item.key.len() + item.value.len() + NUMBERS
 }
 
-/// The contract's error for one that tonic has made before a request came to us: a message that is too large or none, or an unknown call.
+/// Converts an error that tonic raised before calling a handler into an API error. This covers oversized or malformed
+/// messages and unknown methods.
 pub(crate) fn error_without_details(router: &Router, headers: &HeaderMap) -> Option<ApiError> {
     if headers.contains_key("grpc-status-details-bin") {
         return None;
@@ -240,7 +242,7 @@ pub(crate) fn error_without_details(router: &Router, headers: &HeaderMap) -> Opt
         Code::Unimplemented => Some(ApiError::new(
             ErrorCode::Unsupported,
             match status.message() {
-                "" => "there is no such call",
+                "" => "unknown gRPC method",
                 why => why,
             },
         )),
@@ -268,7 +270,8 @@ impl Kv for Handlers {
 
     type RangeStream = BoxStream<'static, Result<v1::RangeResponse, Status>>;
 
-    /// A page is read when the client's window has space for it: one that does not read on holds no page and no slot.
+    /// Streams a range. Each page is read only when the client's window has space, so a stalled client holds neither a
+    /// page nor a slot.
     async fn range(&self, request: Request<v1::RangeRequest>) -> Answer<Self::RangeStream> {
         let (who, request) = self.open(request, |it| &mut it.timeout_ms);
         let all = RangeLeft::of(request);
@@ -296,9 +299,10 @@ impl Kv for Handlers {
 
     type WatchStream = BoxStream<'static, Result<v1::WatchResponse, Status>>;
 
-    /// A message is made when the client's window has space for it.
+    /// This method is never reached, because `watch::serve` handles the route. That handler produces a message only
+    /// when the client's window has space.
     async fn watch(&self, _: Request<v1::WatchRequest>) -> Answer<Self::WatchStream> {
-        Err(Status::internal("Watch has a route of its own"))
+        Err(Status::internal("Watch is served by a separate route"))
     }
 
     async fn count(&self, request: Request<v1::RangeRequest>) -> Answer<v1::CountResponse> {
@@ -362,7 +366,7 @@ mod tests {
             ("500000u", 450),
             ("1n", 1),
             ("99999999H", 60_000),
-            // No deadline.
+            // Invalid values set no deadline.
             ("soon", 0),
             ("5", 0),
             ("", 0),
@@ -391,11 +395,11 @@ mod tests {
         assert_eq!(code, Some(ErrorCode::Overloaded));
         let mut page = pin!(range_left(60_000, last_page_bytes).next_page(&kv, Who::itself()));
         assert!(poll!(page.as_mut()).is_pending());
-        assert!(node.has_no_call(), "nothing is read before");
+        assert!(node.has_no_call(), "nothing is read until capacity is available");
         router.answer_bytes.release(max);
         let asked = node.next_call(page.as_mut()).await;
         assert!(matches!(asked, ToConsensus::ReadIndex { .. }), "{asked:?}");
-        // The first page does not wait: the gate has checked the capacity.
+        // The first page does not wait, because the middleware has already checked the capacity.
         assert!(router.answer_bytes.take(max - (2 << 20), max));
         let mut first = pin!(range_left(60_000, None).next_page(&kv, Who::itself()));
         let asked = node.next_call(first.as_mut()).await;

@@ -1,4 +1,4 @@
-//! The gRPC service of partitions.
+//! The gRPC partitioning service.
 
 use super::{Answer, Handlers};
 use crate::service::partitions;

@@ -1,4 +1,4 @@
-//! The gRPC service of TamperLock.
+//! The gRPC TamperLock service.
 
 use super::{Answer, Handlers, with_timeout};
 use crate::service::tamperlock;

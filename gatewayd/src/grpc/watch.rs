@@ -1,5 +1,7 @@
-//! `Kv.Watch`, whose messages are encoded here. tonic keeps a buffer for each stream, as large as its largest message: 10,000 idle watches
-//! would keep 80 MiB, and 10 GiB once they have been sent a value of 1 MiB.
+//! Serves `Kv.Watch` without tonic's encoder.
+//!
+//! tonic retains a buffer per stream that is as large as the stream's largest message. 10,000 idle watches would hold
+//! 80 MiB, or 10 GiB after receiving a 1 MiB value.
 
 use super::Handlers;
 use crate::auth::Who;
@@ -21,14 +23,15 @@ use tonic::{Status, Streaming};
 
 pub(super) const PATH: &str = "/mareedb.v1.Kv/Watch";
 
-/// A message with gRPC's prefix: not compressed, and its length. An error, with which each watch ends, is the trailers.
+/// Encodes a response as an uncompressed, length-prefixed gRPC message. An error, which ends every watch, becomes the
+/// trailers.
 fn frame(message: Result<v1::WatchResponse, ApiError>) -> Frame<Bytes> {
     match message {
         Ok(message) => {
             let len = message.encoded_len();
             let mut bytes = Vec::with_capacity(5 + len);
             bytes.put_u8(0);
-            bytes.put_u32(u32::try_from(len).expect("a message has some megabytes"));
+            bytes.put_u32(u32::try_from(len).expect("a message is at most a few megabytes"));
             message.encode_raw(&mut bytes);
             Frame::data(bytes.into())
         }
@@ -42,10 +45,10 @@ fn frame(message: Result<v1::WatchResponse, ApiError>) -> Frame<Bytes> {
 
 async fn open(handlers: &Handlers, request: Request) -> Result<Watch, Status> {
     let (router, decoder) = (&handlers.router, Counted::<(), v1::WatchRequest>::new(decoding::OF_REQUEST));
-    let who: Who = request.extensions().get().cloned().expect("each request passes the gate");
+    let who: Who = request.extensions().get().cloned().expect("the middleware sets the caller");
     let mut messages = Streaming::new_request(decoder, request.into_body(), None, Some(router.body_bytes_max()));
     let request = messages.message().await?.ok_or_else(|| ApiError::bad_request("the request has no message"))?;
-    // To its end: a body that is dropped before resets the stream.
+    // Read the body to its end, because dropping it early resets the stream.
     messages.trailers().await?;
     Ok(handlers.measure("watch", Watch::open(&handlers.services.watches, &who, request)).await?.into_inner())
 }

@@ -1,4 +1,4 @@
-//! The routes of users and rights. Their documents are the messages of gRPC.
+//! The REST routes for users and permissions. Their JSON documents mirror the gRPC messages.
 
 use super::App;
 use super::body::read_body;
@@ -35,7 +35,7 @@ async fn change(
     let (body, timeout_ms) = read_body(&app.router, body, app.router.deadline(params.timeout_ms())?).await?;
     crate::limits::decoding::check_json(&body, crate::limits::decoding::OF_JSON_REQUEST)?;
     let change: v1::AuthChange = serde_json::from_slice(body.strip_prefix("\u{feff}".as_bytes()).unwrap_or(&body))
-        .map_err(|error| ApiError::bad_request(format!("the body is no change: {error}")))?;
+        .map_err(|error| ApiError::bad_request(format!("the request body is not a valid auth change: {error}")))?;
     Ok(json(&app.services.auth.change_policy(&who, v1::AuthChange { timeout_ms, ..change }).await?))
 }
 

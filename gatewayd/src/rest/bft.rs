@@ -1,4 +1,4 @@
-//! BFT mode over REST.
+//! The REST routes for BFT mode.
 
 use super::App;
 use super::members::NoBody;
@@ -23,7 +23,7 @@ async fn approve(app: &App, who: &Who, params: &Params, keys: Vec<Bytes>) -> Res
     let prefix = params.bytes("prefix");
     params.finish()?;
     let prefix =
-        prefix.ok_or_else(|| ApiError::bad_request("parameter prefix is missing; an empty one means all keys"))?;
+        prefix.ok_or_else(|| ApiError::bad_request("parameter prefix is missing; use an empty prefix to select all keys"))?;
     let request = v1::GuardRequest { prefix, keys, timeout_ms: params.timeout_ms() };
     Ok(json(&bft::set_guard(&app.services.cluster, who, request).await?))
 }
@@ -33,12 +33,12 @@ pub(super) async fn set_guard(
     Extension(who): Extension<Who>,
     NoBody(params): NoBody,
 ) -> Result<Response, Failure> {
-    // A plus of base64 that was not percent-encoded has become a space.
+    // A base64 `+` that was not percent-encoded has been decoded as a space.
     let keys = params.text("keys").unwrap_or_default().replace(' ', "+");
     let keys = keys.split(',').map(|key| STANDARD.decode(key).map(Bytes::from));
     let keys = keys
         .collect::<Result<_, _>>()
-        .map_err(|_| ApiError::bad_request("keys are public keys in base64, with commas between them"))?;
+        .map_err(|_| ApiError::bad_request("parameter keys must be a comma-separated list of base64-encoded public keys"))?;
     approve(&app, &who, &params, keys).await
 }
 

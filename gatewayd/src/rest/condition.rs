@@ -1,13 +1,14 @@
-//! Parses `If-Match` and `If-None-Match` (RFC 9110). An entity tag is the revision of the last change, in quotes.
+//! Parses `If-Match` and `If-None-Match` (RFC 9110). An entity tag is the key's quoted modification revision.
 //!
-//! A revision without quotes is accepted, too. A weak tag (`W/`), which proxies make when they compress, names the same version. RFC 9110
-//! excludes it from `If-Match`, but a revision identifies the value exactly, however it was encoded on the way.
+//! An unquoted revision is also accepted. A weak tag (`W/`), which compressing proxies generate, refers to the same
+//! version. RFC 9110 excludes weak tags from `If-Match`, but a revision identifies the value exactly, regardless of its
+//! encoding in transit.
 
 use crate::service::kv::{Condition, Versions};
 use axum::http::{HeaderMap, HeaderName, header};
 use mareedb_api::ApiError;
 
-/// The conditions in a request's headers.
+/// Parses the preconditions in a request's headers.
 pub(super) fn condition(headers: &HeaderMap) -> Result<Condition, ApiError> {
     Ok(Condition {
         if_match: versions(headers, &header::IF_MATCH)?,
@@ -25,7 +26,7 @@ fn versions(headers: &HeaderMap, name: &HeaderName) -> Result<Option<Versions>, 
             return Ok(Some(Versions::Any));
         }
         tags(&text, &mut revisions).ok_or_else(|| {
-            ApiError::bad_request(format!("{name} is '{text}': *, or revisions in quotes as ETag has them"))
+            ApiError::bad_request(format!("{name} is '{text}': expected * or a list of quoted revisions, as returned in ETag"))
         })?;
     }
     revisions.sort_unstable();
@@ -33,7 +34,8 @@ fn versions(headers: &HeaderMap, name: &HeaderName) -> Result<Option<Versions>, 
     Ok(given.then_some(Versions::Of(revisions)))
 }
 
-/// Adds the revisions in a list of tags. Tags of other servers name none. `None`: this is no such list.
+/// Appends the revisions in a list of entity tags, skipping tags from other servers. Returns `None` if the list is
+/// malformed.
 fn tags(text: &str, revisions: &mut Vec<u64>) -> Option<()> {
     let mut rest = text.trim_start();
     let mut has_tags = false;
@@ -87,7 +89,7 @@ mod tests {
             (&["\"9\"", "\"7\",\"9\""], of(&[7, 9])),
             (&[", \"7\" ,, 9 ,"], of(&[7, 9])),
             (&["W/\"7\", \"9\""], of(&[7, 9])),
-            // Tags of other servers.
+            // Tags from other servers are skipped.
             (&["\"xyzzy\", \"a,b\", \"\""], of(&[])),
         ] {
             assert_eq!(read(header::IF_MATCH, values).unwrap().if_match, versions, "{values:?}");

@@ -1,4 +1,4 @@
-//! The page of the cluster, and what it is made of.
+//! Serves the console page and its data.
 
 use super::App;
 use super::query::Params;
@@ -18,22 +18,22 @@ use std::io::Write;
 use std::sync::OnceLock;
 use tokio::time::Instant;
 
-/// The page with all that it needs. It is made from the folder gatewayd/web/, and loads nothing from other servers.
+/// The self-contained console page. It is built from gatewayd/web/ and loads nothing from other servers.
 const PAGE: &str = include_str!("../../assets/console.html");
 
-/// The page, compressed once.
+/// Returns the gzipped page, compressing it on first use.
 fn compressed() -> Bytes {
     static COMPRESSED: OnceLock<Bytes> = OnceLock::new();
     let compress = || {
         let mut encoder = GzEncoder::new(Vec::new(), Compression::best());
-        // Into memory it cannot fail.
+        // Writing to memory cannot fail.
         let written = encoder.write_all(PAGE.as_bytes());
         written.and_then(|()| encoder.finish()).unwrap_or_default()
     };
     COMPRESSED.get_or_init(|| compress().into()).clone()
 }
 
-/// Whether a client takes gzip.
+/// Returns whether the client accepts gzip.
 fn takes_gzip(headers: &HeaderMap) -> bool {
     let accepted = headers.get_all(header::ACCEPT_ENCODING).iter();
     let accepted = accepted.filter_map(|value| value.to_str().ok());
@@ -54,7 +54,7 @@ pub(super) async fn page(headers: HeaderMap) -> Response {
         (header::CONTENT_TYPE, "text/html; charset=utf-8"),
         (header::VARY, "accept-encoding"),
         (header::CACHE_CONTROL, "no-cache"),
-        // The page itself says what it may load; that it is in no frame can only be said here.
+        // The page declares the rest of its policy itself, but `frame-ancestors` works only in a header.
         (header::CONTENT_SECURITY_POLICY, "frame-ancestors 'none'"),
         (header::X_CONTENT_TYPE_OPTIONS, "nosniff"),
         (header::REFERRER_POLICY, "no-referrer"),
@@ -88,7 +88,7 @@ pub(super) async fn events(
     params.finish()?;
     let last = headers.get("last-event-id");
     let last = last.and_then(|id| id.to_str().ok()?.trim().parse().ok());
-    // ACCESS-1
+    // ACCESS-1: the permission is checked again for every event.
     let events =
         app.console.events(last).await?.take_while(move |_| {
             let (router, who) = (app.router.clone(), who.clone());
@@ -97,7 +97,7 @@ pub(super) async fn events(
             }
         });
     let headers = [(header::CONTENT_TYPE, "text/event-stream"), (header::CACHE_CONTROL, "no-store")];
-    // Proxies such as nginx would collect them otherwise.
+    // Prevent proxies such as nginx from buffering the events.
     let unbuffered = [("x-accel-buffering", "no")];
     Ok((headers, unbuffered, Body::from_stream(events)).into_response())
 }
@@ -115,7 +115,7 @@ mod tests {
         };
         assert!(takes("gzip, deflate, br") && takes("br;q=1.0, GZIP;q=0.5"));
         assert!(!takes("br") && !takes("gzip;q=0") && !takes("identity"));
-        // What a first look may load at most.
+        // Enforce the size budget for the initial page load.
         let bytes = compressed().len();
         assert!((1_000..100 << 10).contains(&bytes), "{bytes}");
     }

@@ -1,7 +1,7 @@
-//! Converts large documents on another thread.
+//! Offloads the conversion of large JSON documents to another thread.
 //!
-//! One thread of this process serves all clients and passes all messages between nodes. JSON with megabytes of base64 takes it tens of
-//! milliseconds, and some dozens of such pages at once kept it from its heartbeats.
+//! A single thread serves all clients and relays all messages between nodes. JSON with megabytes of base64 takes tens
+//! of milliseconds, so a few dozen concurrent pages would make that thread miss its heartbeats.
 
 use crate::limits::responses;
 use crate::router::Router;
@@ -9,29 +9,30 @@ use mareedb_api::ApiError;
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
 
-/// Smaller documents take less time than another thread would.
+/// Below this size, converting inline is faster than handing off to another thread.
 const LARGE_BYTES: usize = 64 << 10;
-/// Documents that are converted at once.
+/// Limits the number of concurrent conversions.
 static THREADS: Semaphore = Semaphore::const_new(2);
 
-/// Converts a request's document, or an answer that is never refused, of about so many bytes.
+/// Converts a document of about `bytes` bytes. Use this for requests and for responses that must not be rejected.
 pub(super) async fn convert<T: Send + 'static>(bytes: usize, convert: impl FnOnce() -> T + Send + 'static) -> T {
     if bytes < LARGE_BYTES {
         return convert();
     }
-    let permit = THREADS.acquire().await.expect("it is never closed");
+    let permit = THREADS.acquire().await.expect("the semaphore is never closed");
     let converted = tokio::task::spawn_blocking(move || {
         let converted = convert();
         drop(permit);
         converted
     });
-    converted.await.expect("a panic ends the process")
+    converted.await.expect("a panic terminates the process")
 }
 
-/// Converts what was read. It takes capacity meanwhile, and its answer takes its own after that.
+/// Converts the result of a read, holding capacity during the conversion. The response acquires its own capacity
+/// afterwards.
 ///
 /// # Errors
-/// OVERLOADED: there is no capacity.
+/// Returns `OVERLOADED` if no capacity is available.
 pub(super) async fn convert_answer<T: Send + 'static>(
     router: &Router,
     bytes: usize,

@@ -1,4 +1,4 @@
-//! The routes of keys and transactions.
+//! The REST routes for keys and transactions.
 
 use super::body::{expected_bytes, read_body};
 use super::condition::condition;
@@ -24,14 +24,14 @@ use mareedb_api::{
 use prost::Message;
 
 pub(super) fn not_text(error: TextError) -> ApiError {
-    ApiError::bad_request(error.to_string()).with_remedy("Leave out encoding=utf8 to get base64.")
+    ApiError::bad_request(error.to_string()).with_remedy("Omit encoding=utf8 to get base64.")
 }
 
-/// The key is taken from the raw path: percent-encoded bytes, in which an encoded slash is part of the key.
+/// Percent-decodes the key from the raw path. An encoded slash is part of the key.
 fn key_of(uri: &Uri) -> Result<bytes::Bytes, ApiError> {
     let raw = uri.path().strip_prefix(super::KEYS).unwrap_or_default();
     let raw = raw.strip_prefix('/').unwrap_or_default();
-    decode_key(raw).map_err(|error| ApiError::bad_request(format!("the key in the path: {error}")))
+    decode_key(raw).map_err(|error| ApiError::bad_request(format!("invalid key in the path: {error}")))
 }
 
 pub(super) fn header_text<'a>(headers: &'a HeaderMap, name: &str) -> Result<Option<&'a str>, ApiError> {
@@ -40,24 +40,24 @@ pub(super) fn header_text<'a>(headers: &'a HeaderMap, name: &str) -> Result<Opti
         return Ok(None);
     };
     if values.next().is_some() {
-        return Err(ApiError::bad_request(format!("header {name} stands there twice")));
+        return Err(ApiError::bad_request(format!("header {name} is given more than once")));
     }
     value
         .to_str()
         .map(Some)
-        .map_err(|_| ApiError::bad_request(format!("header {name} has bytes that are no ASCII text")))
+        .map_err(|_| ApiError::bad_request(format!("header {name} must contain only printable ASCII characters")))
 }
 
 pub(super) fn idempotency_key(headers: &HeaderMap) -> Result<String, ApiError> {
     match header_text(headers, IDEMPOTENCY_HEADER)? {
-        Some("") => Err(ApiError::bad_request("the Idempotency-Key is empty")),
+        Some("") => Err(ApiError::bad_request("the Idempotency-Key header is empty")),
         given => Ok(given.unwrap_or_default().to_owned()),
     }
 }
 
 fn signature(headers: &HeaderMap) -> Result<String, ApiError> {
     match header_text(headers, SIGNATURE_HEADER)? {
-        Some("") => Err(ApiError::bad_request("the Mareedb-Signature is empty")),
+        Some("") => Err(ApiError::bad_request("the Mareedb-Signature header is empty")),
         given => Ok(given.unwrap_or_default().to_owned()),
     }
 }
@@ -88,7 +88,7 @@ pub(super) async fn put(
             signature: signature(&headers)?,
             ..v1::PutRequest::default()
         };
-        // Checked before the write: what cannot be answered is not done.
+        // Encode the key first, so that the write is not executed if its response cannot be encoded.
         let key = params.encoding().write(&request.key).map_err(not_text)?;
         if let Some(bytes) = expected_bytes(&headers, &body) {
             app.router.check_value(format_args!("the value"), bytes)?;
@@ -108,7 +108,7 @@ pub(super) async fn get(
     headers: HeaderMap,
 ) -> Result<Response, Failure> {
     let answer = async {
-        // Invalid conditions have been ignored since the first release.
+        // Invalid conditions are ignored, for compatibility with the first release.
         let condition = condition(&headers).unwrap_or_default();
         let key = key_of(&uri)?;
         if let Some(nonce) = params.text("attest") {
@@ -157,7 +157,7 @@ pub(super) async fn get(
     app.measure("get", answer).await
 }
 
-/// `GET /v1/kv/{key}?history=N`
+/// Serves `GET /v1/kv/{key}?history=N`.
 async fn versions(app: &App, who: &Who, params: &Params, key: bytes::Bytes, limit: u64) -> Result<Response, Failure> {
     let request = v1::VersionsRequest {
         key,
@@ -173,7 +173,7 @@ async fn versions(app: &App, who: &Who, params: &Params, key: bytes::Bytes, limi
     Ok(document.await?.map_err(not_text)?.into_response())
 }
 
-/// Headers with numbers, of those that are given.
+/// Builds numeric headers, omitting those without a value.
 fn number_headers<const N: usize>(all: [(&'static str, Option<u64>); N]) -> HeaderMap {
     let given = all.into_iter().filter_map(|(name, number)| Some((HeaderName::from_static(name), number?.into())));
     given.collect()
@@ -200,7 +200,7 @@ pub(super) async fn delete_range(
         };
         params.finish()?;
         if condition(&headers)? != crate::service::kv::Condition::default() || !signature(&headers)?.is_empty() {
-            return Err(ApiError::bad_request("the deletion of a range takes no condition and no signature")
+            return Err(ApiError::bad_request("a range deletion does not support conditions or signatures")
                 .with_remedy("Use delete_range in a transaction.")
                 .into());
         }
@@ -209,7 +209,7 @@ pub(super) async fn delete_range(
     app.measure("delete", answer).await
 }
 
-/// Reads how far back the past can be read; PUT and DELETE set that for a prefix first.
+/// Returns the history retention. PUT and DELETE first update it for a prefix.
 pub(super) async fn retention(
     State(app): State<App>,
     Extension(who): Extension<Who>,
@@ -218,7 +218,7 @@ pub(super) async fn retention(
 ) -> Result<Response, Failure> {
     let answer = async {
         let missing = |name| {
-            ApiError::bad_request(format!("{name} is missing: PUT /v1/retention?prefix=settings/&history_ms=86400000"))
+            ApiError::bad_request(format!("{name} is missing; example: PUT /v1/retention?prefix=settings/&history_ms=86400000"))
         };
         let prefix = || params.bytes("prefix").ok_or_else(|| missing("prefix"));
         let set = match method {
@@ -235,7 +235,7 @@ pub(super) async fn retention(
     app.measure("retention", answer).await
 }
 
-/// The header with a revision.
+/// Builds the revision header.
 fn revision_header(revision: u64) -> (HeaderName, HeaderValue) {
     let name = HeaderName::from_static(REVISION_HEADER);
     (name, HeaderValue::from(revision))
@@ -335,13 +335,13 @@ pub(super) async fn txn(
         let request = convert(body.len(), move || {
             crate::limits::decoding::check_json(&body, crate::limits::decoding::OF_JSON_REQUEST)?;
             let body = TxnBody::from_json(&body)
-                .map_err(|error| ApiError::bad_request(format!("the body is no transaction: {error}")))?;
+                .map_err(|error| ApiError::bad_request(format!("the request body is not a valid transaction: {error}")))?;
             let request = body.to_proto(encoding);
             request.map_err(|error| ApiError::bad_request(error.to_string()))
         });
         let mut request = request.await?;
         (request.idempotency_key, request.signature) = (idempotency_key, signature);
-        // It may have waited for a thread.
+        // Recompute the timeout, because the conversion may have waited for a thread.
         request.timeout_ms = left_ms(deadline);
         let done = app.services.kv.txn(&who, request).await?;
         let document = convert(done.encoded_len(), move || {
@@ -353,7 +353,8 @@ pub(super) async fn txn(
     app.measure("txn", answer).await
 }
 
-/// The error for results that the encoding cannot show. If the transaction wrote, an error that says that nothing was done would be false.
+/// Returns the error for results that the requested encoding cannot represent. If the transaction wrote anything, the
+/// error must not imply that it had no effect.
 fn encoding_error(done: &v1::TxnResponse, error: TextError) -> ApiError {
     use v1::op_result::Result::{Delete, DeleteRange, Put, Take};
     let mut results = done.results.iter().filter_map(|result| result.result.as_ref());
@@ -368,11 +369,11 @@ fn encoding_error(done: &v1::TxnResponse, error: TextError) -> ApiError {
         return not_text(error);
     }
     let what = format!(
-        "the transaction was applied at revision {}, but what it has read cannot be shown: {error}",
+        "the transaction was applied at revision {}, but its results cannot be encoded: {error}",
         done.revision
     );
     ApiError::new(ErrorCode::OutcomeUnknown, what).with_remedy(
-        "Read the keys without encoding=utf8; do not send the transaction again, unless it had an idempotency key.",
+        "Read the keys without encoding=utf8. Do not retry the transaction unless it had an idempotency key.",
     )
 }
 

@@ -1,4 +1,4 @@
-//! The routes of leases and locks. Parameters of a POST may also be the fields of a JSON body.
+//! The REST routes for leases and locks. A POST may also pass its parameters as fields of a JSON body.
 
 use super::body::read_body;
 use super::kv::{idempotency_key, not_text};
@@ -32,7 +32,7 @@ async fn add_body(app: &App, params: &mut Params, body: Body) -> Result<(), ApiE
 fn lease_request(id: &str, params: &Params, headers: &HeaderMap) -> Result<v1::LeaseRequest, ApiError> {
     params.finish()?;
     Ok(v1::LeaseRequest {
-        lease: id.parse().map_err(|_| ApiError::bad_request(format!("'{id}' is no id of a lease")))?,
+        lease: id.parse().map_err(|_| ApiError::bad_request(format!("'{id}' is not a valid lease ID")))?,
         idempotency_key: idempotency_key(headers)?,
         timeout_ms: params.timeout_ms(),
     })
@@ -54,7 +54,7 @@ async fn grant(
         let ttl_ms = params.number("ttl_ms")?;
         params.finish()?;
         let request = v1::GrantRequest {
-            ttl_ms: ttl_ms.ok_or_else(|| ApiError::bad_request("ttl_ms is missing: POST /v1/leases?ttl_ms=10000"))?,
+            ttl_ms: ttl_ms.ok_or_else(|| ApiError::bad_request("ttl_ms is missing; example: POST /v1/leases?ttl_ms=10000"))?,
             idempotency_key: idempotency_key(&headers)?,
             timeout_ms: params.timeout_ms(),
         };
@@ -122,7 +122,7 @@ async fn list(State(app): State<App>, Extension(who): Extension<Who>, params: Pa
 
 fn name_of(uri: &Uri) -> Result<Bytes, ApiError> {
     let raw = uri.path().strip_prefix(LOCKS).unwrap_or_default();
-    decode_key(raw).map_err(|error| ApiError::bad_request(format!("the name in the path: {error}")))
+    decode_key(raw).map_err(|error| ApiError::bad_request(format!("invalid lock name in the path: {error}")))
 }
 
 async fn lock(
@@ -146,7 +146,7 @@ async fn lock(
             timeout_ms: params.timeout_ms(),
         };
         params.finish()?;
-        // Checked before the write: what cannot be answered is not done.
+        // Check the encoding first, so that the lock is not acquired if the response cannot be encoded.
         params.encoding().write(&request.name).map_err(not_text)?;
         let held = app.services.locks.lock(&who, request).await?;
         let key = params.encoding().write(&held.key).map_err(not_text)?;

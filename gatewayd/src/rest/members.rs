@@ -1,4 +1,4 @@
-//! Changes of the members.
+//! The REST routes for membership changes.
 
 use super::App;
 use super::body::read_short_body;
@@ -16,7 +16,8 @@ use mareedb_api::rest::{Jobs, Licence};
 use mareedb_ipc::wire::lasting::members::MembersAction;
 use mareedb_licence::BYTES_MAX;
 
-/// The parameters of a request that has no body. One that has any is refused: it would be ignored, and `{"dry_run": true}` would drain a node.
+/// Extracts the query parameters and rejects any request body. If the body were silently ignored, a request with
+/// `{"dry_run": true}` would really drain a node.
 pub(super) struct NoBody(pub(super) Params);
 
 impl FromRequest<App> for NoBody {
@@ -28,7 +29,7 @@ impl FromRequest<App> for NoBody {
         match read_short_body(body, 0, deadline).await? {
             Some(_) => Ok(NoBody(params)),
             None => Err(ApiError::bad_request(format!(
-                "{} takes no body: parameters stand in the query, as in ?timeout_ms=1000",
+                "{} takes no body: pass parameters in the query string, as in ?timeout_ms=1000",
                 parts.uri.path()
             ))
             .into()),
@@ -36,7 +37,7 @@ impl FromRequest<App> for NoBody {
     }
 }
 
-/// The node that the path names.
+/// The node name from the request path.
 pub(super) struct Name(String);
 
 impl FromRequestParts<App> for Name {
@@ -44,7 +45,7 @@ impl FromRequestParts<App> for Name {
     async fn from_request_parts(parts: &mut Parts, app: &App) -> Result<Name, Failure> {
         match Path::from_request_parts(parts, app).await {
             Ok(Path(name)) => Ok(Name(name)),
-            Err(_) => Err(ApiError::bad_request("the node's name in the path is no UTF-8").into()),
+            Err(_) => Err(ApiError::bad_request("the node name in the path is not valid UTF-8").into()),
         }
     }
 }
@@ -104,7 +105,7 @@ pub(super) async fn finalize(
     change(&app, &who, params, MembersAction::Finalize).await
 }
 
-/// The body is the file as it came.
+/// Installs a licence. The request body is the unmodified licence file.
 pub(super) async fn install_licence(
     State(app): State<App>,
     Extension(who): Extension<Who>,
@@ -114,7 +115,7 @@ pub(super) async fn install_licence(
     let deadline = app.router.deadline(params.timeout_ms())?;
     params.finish()?;
     let file = read_short_body(body, BYTES_MAX, deadline).await?;
-    let file = file.ok_or_else(|| ApiError::bad_request(format!("a licence has at most {BYTES_MAX} bytes")))?;
+    let file = file.ok_or_else(|| ApiError::bad_request(format!("a licence file must be at most {BYTES_MAX} bytes")))?;
     let licence = licence::install(&app.services.cluster, &who, &file, deadline).await?;
     Ok(json(&Licence::from(&licence)))
 }

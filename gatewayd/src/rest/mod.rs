@@ -1,4 +1,4 @@
-//! The REST API on axum.
+//! The REST API, built on axum.
 
 mod auth;
 mod bft;
@@ -39,22 +39,22 @@ use query::Params;
 use reply::{Failure, json};
 use std::sync::Arc;
 
-/// State of all handlers.
+/// The state shared by all handlers.
 #[derive(Clone)]
 pub struct App {
-    /// Carries out requests.
+    /// Routes and executes requests.
     pub router: Arc<Router>,
     pub(crate) services: Arc<Services>,
-    /// Boards of the other processes.
+    /// The status pages of the other processes.
     pub boards: Arc<Boards>,
-    /// Shows the cluster.
+    /// Provides the cluster status and the console's data.
     pub console: Arc<Console>,
     /// The pages that are served at `/docs/`.
     pub manual: Manual,
 }
 
 impl App {
-    /// Awaits an answer, and counts it as this operation.
+    /// Awaits a response and records it in the metrics under `operation`.
     async fn measure<T>(
         &self,
         what: &'static str,
@@ -64,26 +64,26 @@ impl App {
     }
 }
 
-/// Path of ranges; with a slash and a key, of one key.
+/// The path for range requests. Appending `/{key}` addresses a single key.
 pub(crate) const KEYS: &str = "/v1/kv";
-/// Path of transactions.
+/// The path for transactions.
 pub(crate) const TXN: &str = "/v1/txn";
-/// Path of watches.
+/// The path for watches.
 pub(crate) const WATCH: &str = "/v1/watch";
-/// Path of all leases.
+/// The path of the lease collection.
 pub(crate) const LEASES: &str = "/v1/leases";
-/// With a name, the path of a lock.
+/// The path prefix for locks, followed by the lock name.
 pub(crate) const LOCKS: &str = "/v1/locks/";
-/// Paths below `/v1/cluster/` that change nothing.
+/// The read-only paths below `/v1/cluster/`.
 const READS: [&str; 6] = ["partitions", "overview", "history", "events", "elections", "jobs"];
 
-/// Whether requests to this path change the cluster.
+/// Returns whether requests to `path` modify the cluster.
 pub(crate) fn changes_cluster(path: &str) -> bool {
     let what = path.strip_prefix("/v1/cluster/");
     what.is_some_and(|what| !READS.contains(&what)) || tamperlock::ORDERS.contains(&path)
 }
 
-/// All routes.
+/// Builds all REST routes.
 pub fn routes(app: App) -> axum::Router {
     axum::Router::new()
         .route(KEYS, get(kv::list).delete(kv::delete_range))
@@ -130,28 +130,28 @@ pub fn routes(app: App) -> axum::Router {
 }
 
 async fn not_found(method: Method, uri: Uri) -> Response {
-    // `OPTIONS *` asks about the server as a whole.
+    // `OPTIONS *` refers to the server as a whole.
     if method == Method::OPTIONS && uri.path() == "*" {
         return StatusCode::NO_CONTENT.into_response();
     }
-    let what = format!("there is nothing at {}", uri.path());
-    failure(ApiError::new(ErrorCode::NotFound, what).with_remedy("See /openapi.json for what there is."))
+    let what = format!("unknown path {}", uri.path());
+    failure(ApiError::new(ErrorCode::NotFound, what).with_remedy("See /openapi.json for the available paths."))
 }
 
-/// The router adds the allowed methods, as `Allow`.
+/// Handles an unsupported method. axum adds the `Allow` header.
 async fn method_not_allowed(method: Method, uri: Uri) -> Response {
     if method == Method::OPTIONS {
         return StatusCode::NO_CONTENT.into_response();
     }
-    let what = format!("{} does not take {method}", uri.path());
+    let what = format!("{} does not support {method}", uri.path());
     Failure::with_status(
         StatusCode::METHOD_NOT_ALLOWED,
-        ApiError::bad_request(what).with_remedy("See /openapi.json for what it takes."),
+        ApiError::bad_request(what).with_remedy("See /openapi.json for the supported methods."),
     )
     .into_response()
 }
 
-/// Forbids caches to store answers, which are soon out of date.
+/// Disables caching by default, because responses quickly become stale.
 async fn no_store(mut response: Response) -> Response {
     response.headers_mut().entry(header::CACHE_CONTROL).or_insert(HeaderValue::from_static("no-store"));
     response
@@ -191,11 +191,11 @@ async fn node(State(app): State<App>, params: Params) -> Result<Response, Failur
     Ok(json(&NodeStatus::from(&status)))
 }
 
-/// A page of the manual, as it was written.
+/// Serves a page of the manual as unrendered text.
 async fn manual(State(app): State<App>, Path(page): Path<String>) -> Response {
     match app.manual.iter().find(|(path, _)| *path == page) {
         Some((_, text)) => text.into_response(),
-        None => failure(ApiError::new(ErrorCode::NotFound, format!("this node has no page docs/{page}"))),
+        None => failure(ApiError::new(ErrorCode::NotFound, format!("page docs/{page} was not found on this node"))),
     }
 }
 
@@ -210,7 +210,7 @@ async fn metrics(State(app): State<App>) -> String {
     metrics_page::text(&app.router, &app.services.watches, &app.boards)
 }
 
-/// An error as an answer.
+/// Converts an error into an HTTP response.
 pub(crate) fn failure(error: ApiError) -> Response {
     Failure::from(error).into_response()
 }

@@ -1,8 +1,8 @@
-//! Refuses cross-site requests. Any page may have its reader's browser send them, to machines that only the reader can reach. Only pages of
-//! the sites in `server.origins` may do that, and read the answers, too (CORS).
+//! Rejects cross-site requests. Any web page can make a visitor's browser send requests to machines that only the
+//! visitor can reach. Only the origins in `server.origins` may do so, and they may also read the responses (CORS).
 //!
-//! A browser names the site: in `Sec-Fetch-Site` over HTTPS and on localhost, else in `Origin` if the request may change something. Other
-//! clients send neither, and links to a page are allowed.
+//! Browsers identify the site in `Sec-Fetch-Site` over HTTPS and on localhost, and otherwise in `Origin` if the request
+//! can modify state. Other clients send neither header. Following a link is allowed.
 
 use super::{App, Failure};
 use crate::router::Router;
@@ -15,12 +15,12 @@ use std::net::IpAddr;
 
 const FETCH_SITE: &str = "sec-fetch-site";
 const FETCH_MODE: &str = "sec-fetch-mode";
-/// The host that a proxy was asked for. A page can only set it after a preflight request.
+/// The header with the host that the client requested from a proxy. A page can set it only after a preflight.
 const FORWARDED_HOST: &str = "x-forwarded-host";
-/// How long a browser may cache the answer to a preflight request, in seconds.
+/// How long a browser may cache a preflight response, in seconds.
 const PREFLIGHT_CACHE_S: u32 = 600;
 
-/// Refuses a request if a page of a site that is not allowed makes it.
+/// Rejects requests from web pages whose origin is not allowed.
 pub(super) async fn check_origin(State(app): State<App>, request: Request, next: Next) -> Response {
     let (method, headers) = (request.method(), request.headers());
     if allowed_origin(&app.router, headers).is_none() {
@@ -39,7 +39,7 @@ pub(crate) fn allowed_origin<'a>(router: &Router, headers: &'a HeaderMap) -> Opt
     headers.get(header::ORIGIN).filter(|origin| is_allowed(&router.config.server.origins, origin))
 }
 
-/// Lets a page of this origin read a response.
+/// Allows pages from `origin` to read a response.
 pub(crate) fn add_cors_headers(headers: &mut HeaderMap, origin: HeaderValue) {
     headers.insert(header::ACCESS_CONTROL_ALLOW_ORIGIN, origin);
     headers.append(header::VARY, HeaderValue::from_static("origin"));
@@ -49,7 +49,7 @@ pub(crate) fn add_cors_headers(headers: &mut HeaderMap, origin: HeaderValue) {
     }
 }
 
-/// The answer to a preflight request, which asks whether a page may make a request.
+/// Builds the response to a CORS preflight request.
 fn preflight_answer(wanted_headers: Option<HeaderValue>) -> Response {
     let mut response = StatusCode::NO_CONTENT.into_response();
     let headers = response.headers_mut();
@@ -59,7 +59,7 @@ fn preflight_answer(wanted_headers: Option<HeaderValue>) -> Response {
     if let Some(wanted) = wanted_headers {
         headers.insert(header::ACCESS_CONTROL_ALLOW_HEADERS, wanted);
     }
-    // For pages of public sites, if this node has a private address.
+    // Pages on public sites need this header if the node has a private address.
     let private = HeaderName::from_static("access-control-allow-private-network");
     headers.insert(private, HeaderValue::from_static("true"));
     response
@@ -70,14 +70,15 @@ fn is_allowed(allowed: &[String], origin: &HeaderValue) -> bool {
     allowed.iter().any(is)
 }
 
-/// Whether a page of another site makes the request. `http2_host`: over HTTP/2 the host is no header.
+/// Returns whether the request comes from a page on another site. `http2_host` is the `:authority`, which replaces the
+/// `Host` header in HTTP/2.
 fn is_cross_site(method: &Method, headers: &HeaderMap, http2_host: Option<&str>) -> bool {
     let is = |name: &str, text: &str| headers.get(name).is_some_and(|value| value == text);
     if headers.contains_key(FETCH_SITE) {
         let follows_a_link = is(FETCH_MODE, "navigate") && method == Method::GET;
         return !is(FETCH_SITE, "same-origin") && !is(FETCH_SITE, "none") && !follows_a_link;
     }
-    // These change nothing, and their answers stay unreadable. Other clients may send the header, too.
+    // These methods are safe, and the page cannot read the response. Non-browser clients may also send `Origin`.
     if [Method::GET, Method::HEAD, Method::OPTIONS].contains(method) {
         return false;
     }
@@ -91,7 +92,8 @@ fn is_cross_site(method: &Method, headers: &HeaderMap, http2_host: Option<&str>)
     http2_host != Some(host) && !is(header::HOST.as_str(), host) && !is(FORWARDED_HOST, host)
 }
 
-/// SEC-11: whether a page writes whose site may only have made its name lead here (DNS rebinding). That takes a name, and no TLS.
+/// Returns whether a write may be a DNS rebinding attack, in which a site points its own name at this node (SEC-11).
+/// The attack requires a host name and plain HTTP.
 fn may_be_rebound(router: &Router, method: &Method, headers: &HeaderMap) -> bool {
     let origin = headers.get(header::ORIGIN).filter(|_| !method.is_safe());
     let origin = origin.and_then(|origin| Uri::try_from(origin.as_bytes()).ok());
@@ -108,7 +110,7 @@ fn may_be_rebound(router: &Router, method: &Method, headers: &HeaderMap) -> bool
 fn forbidden(headers: &HeaderMap) -> Failure {
     let origin = headers.get(header::ORIGIN);
     let origin = origin.map_or("another site".into(), |origin| String::from_utf8_lossy(origin.as_bytes()));
-    let what = format!("a page of {origin} has a browser make this request; nothing was done");
+    let what = format!("the request was not executed: browser requests from {origin} are not allowed");
     ApiError::new(ErrorCode::Forbidden, what).into()
 }
 
@@ -134,7 +136,7 @@ mod tests {
         let (get, post) = (Method::GET, Method::POST);
         let host = ("host", "db1:8080");
         let cases: [Case<'_>; 15] = [
-            // Other clients than browsers.
+            // Non-browser clients.
             (&post, &[host], false),
             (&get, &[host, ("origin", "http://a.example")], false),
             // Over HTTPS, or on localhost.
@@ -156,7 +158,7 @@ mod tests {
         for (method, pairs, expected) in cases {
             assert_eq!(is_cross_site(method, &headers(pairs), None), expected, "{method} {pairs:?}");
         }
-        // Over HTTP/2, where the host is no header.
+        // HTTP/2 has no `Host` header.
         let own = headers(&[("origin", "http://db1:8080")]);
         assert!(!is_cross_site(&post, &own, Some("db1:8080")));
         assert!(is_cross_site(&post, &own, Some("db2:8080")));

@@ -5,10 +5,10 @@ use axum::response::{IntoResponse, Response};
 
 const OPENAPI: &str = include_str!("../../assets/openapi.json");
 
-/// Pages of the manual: the path of each below `docs/`, and its text.
+/// The pages of the manual, as pairs of the path below `docs/` and the text.
 pub type Manual = &'static [(&'static str, &'static str)];
 
-/// The OpenAPI description of the REST API.
+/// Returns the OpenAPI description of the REST API.
 pub(super) fn openapi() -> Response {
     ([(header::CONTENT_TYPE, "application/json")], OPENAPI).into_response()
 }

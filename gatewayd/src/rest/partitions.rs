@@ -1,4 +1,4 @@
-//! Partitions: the list, splits and moves.
+//! The REST routes for listing, splitting and moving partitions.
 
 use super::App;
 use super::members::NoBody;
@@ -32,7 +32,7 @@ pub(super) async fn move_one(
     NoBody(params): NoBody,
 ) -> Result<Response, Failure> {
     let request = v1::MoveRequest {
-        id: params.number("id")?.ok_or_else(|| ApiError::bad_request("id is missing: that of a partition"))?,
+        id: params.number("id")?.ok_or_else(|| ApiError::bad_request("id is missing: specify the partition to move"))?,
         from: params.text("from").unwrap_or_default(),
         to: params.text("to").unwrap_or_default(),
         leader: params.text("leader").unwrap_or_default(),

@@ -1,6 +1,6 @@
-//! Query strings: an unknown parameter is an error.
+//! Parses query strings and rejects unknown parameters.
 //!
-//! `timeout_ms` and `encoding` belong to every request. They are parsed first, so that no handler can forget to accept them.
+//! Every request accepts `timeout_ms` and `encoding`. They are parsed up front, so that no handler can forget them.
 
 use super::App;
 use super::reply::Failure;
@@ -11,7 +11,7 @@ use mareedb_api::rest::{Encoding, decode_key};
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 
-/// The parameters of a request. [`Params::finish`] refuses those that no handler has read.
+/// The parameters of a request. [`Params::finish`] rejects any that the handler has not read.
 #[derive(Debug)]
 pub struct Params {
     timeout_ms: u64,
@@ -21,24 +21,24 @@ pub struct Params {
 }
 
 fn twice(name: &str) -> ApiError {
-    ApiError::bad_request(format!("parameter {name} stands there twice"))
+    ApiError::bad_request(format!("parameter {name} is given more than once"))
 }
 
 impl Params {
     /// Parses a query string.
     ///
     /// # Errors
-    /// Bad percent-encoding, a repeated parameter, or an invalid `timeout_ms` or `encoding`.
+    /// Returns an error for invalid percent-encoding, a duplicate parameter, or an invalid `timeout_ms` or `encoding`.
     pub fn parse(query: &str) -> Result<Params, ApiError> {
         Params::parse_with(query, &[])
     }
 
-    /// [`Params::parse`], where these parameters may be repeated.
+    /// Like [`Params::parse`], but allows the `repeatable` parameters to occur more than once.
     pub(super) fn parse_with(query: &str, repeatable: &[&str]) -> Result<Params, ApiError> {
         let mut values = BTreeMap::<_, Vec<_>>::new();
         for pair in query.split('&').filter(|pair| !pair.is_empty()) {
             let (name, value) = pair.split_once('=').unwrap_or((pair, ""));
-            // In query strings a plus is a space, as HTML forms write it.
+            // In a query string `+` means a space, as in HTML form encoding.
             let value = value.replace('+', "%20");
             let decoded =
                 decode_key(&value).map_err(|error| ApiError::bad_request(format!("parameter {name}: {error}")))?;
@@ -51,7 +51,7 @@ impl Params {
         let mut params = Params { timeout_ms: 0, encoding: Encoding::default(), values, seen: Mutex::default() };
         params.timeout_ms = match params.number("timeout_ms")? {
             Some(0) => {
-                return Err(ApiError::bad_request("timeout_ms is 0, at least 1 is wanted"));
+                return Err(ApiError::bad_request("timeout_ms is 0, but must be at least 1"));
             }
             given => given.unwrap_or(0),
         };
@@ -62,19 +62,19 @@ impl Params {
         Ok(params)
     }
 
-    /// A parameter's bytes; `None`: it is not given.
+    /// Returns a parameter as bytes, or `None` if it is absent.
     pub fn bytes(&self, name: &'static str) -> Option<bytes::Bytes> {
         self.seen.lock().push(name);
         self.values.get(name)?.first().cloned()
     }
 
-    /// All values of a parameter that may be repeated.
+    /// Returns all values of a repeatable parameter.
     pub(super) fn all(&self, name: &'static str) -> &[bytes::Bytes] {
         self.seen.lock().push(name);
         self.values.get(name).map_or(&[], Vec::as_slice)
     }
 
-    /// Adds the fields of a body that is a JSON object of strings, numbers and booleans, or is empty.
+    /// Adds the fields of `body` as parameters. The body is empty or a JSON object of strings, numbers and booleans.
     pub fn add_body(&mut self, body: &[u8]) -> Result<(), ApiError> {
         const FIELDS_MAX: usize = 256;
         let body = body.strip_prefix("\u{feff}".as_bytes()).unwrap_or(body);
@@ -83,10 +83,10 @@ impl Params {
         }
         crate::limits::decoding::check_json(body, FIELDS_MAX)?;
         let fields: serde_json::Map<_, _> = serde_json::from_slice(body)
-            .map_err(|error| ApiError::bad_request(format!("the body is no JSON object of parameters: {error}")))?;
-        // `finish` would take them for read.
+            .map_err(|error| ApiError::bad_request(format!("the request body is not a valid JSON object: {error}")))?;
+        // These are already marked as read, so `finish` would silently ignore them.
         if let Some(name) = ["timeout_ms", "encoding"].into_iter().find(|name| fields.contains_key(*name)) {
-            return Err(ApiError::bad_request(format!("{name} belongs into the query, not into the body")));
+            return Err(ApiError::bad_request(format!("{name} must be in the query string, not in the body")));
         }
         for (name, value) in fields {
             let text = value.as_str().map_or_else(|| value.to_string(), str::to_owned);
@@ -98,95 +98,95 @@ impl Params {
         Ok(())
     }
 
-    /// A whole number for which 0 would mean that it is not given; 0 when it is not.
+    /// Returns a positive integer parameter, or 0 if it is absent. An explicit 0 is an error.
     pub(super) fn positive(&self, name: &'static str) -> Result<u64, ApiError> {
         match self.number(name)? {
-            Some(0) => Err(ApiError::bad_request(format!("{name} is 0: more is wanted, or leave it out"))),
+            Some(0) => Err(ApiError::bad_request(format!("{name} is 0: use a positive value or omit it"))),
             given => Ok(given.unwrap_or(0)),
         }
     }
 
-    /// A time in milliseconds since 1970; 0 when it is not given.
+    /// Returns a time parameter in milliseconds since the Unix epoch, or 0 if it is absent.
     pub fn time(&self, name: &'static str) -> Result<u64, ApiError> {
         let time = self.text(name).map(|text| mareedb_api::time::parse(&text)).transpose();
         Ok(time.map_err(|error| ApiError::bad_request(format!("{name}: {error}")))?.unwrap_or(0))
     }
 
-    /// A parameter's text. Bytes that are no UTF-8 are replaced, since no text parameter has any.
+    /// Returns a parameter as text. Invalid UTF-8 is replaced, since no valid text parameter contains any.
     pub fn text(&self, name: &'static str) -> Option<String> {
         self.bytes(name).map(|bytes| String::from_utf8_lossy(&bytes).into_owned())
     }
 
-    /// A whole number.
+    /// Returns an unsigned integer parameter, or `None` if it is absent.
     pub fn number(&self, name: &'static str) -> Result<Option<u64>, ApiError> {
         match self.text(name) {
             None => Ok(None),
             Some(text) => text
                 .parse()
                 .map(Some)
-                .map_err(|_| ApiError::bad_request(format!("{name} is '{text}', a whole number is wanted"))),
+                .map_err(|_| ApiError::bad_request(format!("{name} is '{text}': expected a non-negative integer"))),
         }
     }
 
-    /// True or false; false if it is not given.
+    /// Returns a boolean parameter, which defaults to false.
     pub fn flag(&self, name: &'static str) -> Result<bool, ApiError> {
         match self.text(name).as_deref() {
             None | Some("false" | "0") => Ok(false),
             Some("true" | "1" | "") => Ok(true),
-            Some(other) => Err(ApiError::bad_request(format!("{name} is '{other}': true or false"))),
+            Some(other) => Err(ApiError::bad_request(format!("{name} is '{other}': expected true or false"))),
         }
     }
 
-    /// `timeout_ms`; 0 when it is not given.
+    /// Returns `timeout_ms`, or 0 if it is absent.
     pub fn timeout_ms(&self) -> u64 {
         self.timeout_ms
     }
 
-    /// `encoding`; base64 when it is not given.
+    /// Returns `encoding`, which defaults to base64.
     pub fn encoding(&self) -> Encoding {
         self.encoding
     }
 
-    /// `revision`; 0 when it is not given.
+    /// Returns `revision`, or 0 if it is absent.
     pub fn revision(&self) -> Result<u64, ApiError> {
         match self.number("revision")? {
-            Some(0) => Err(ApiError::bad_request("revision is 0; leave it out to read the present")),
+            Some(0) => Err(ApiError::bad_request("revision is 0; omit it to read the latest revision")),
             given => Ok(given.unwrap_or(0)),
         }
     }
 
-    /// `consistency` as the contract's number; linearizable if it is not given.
+    /// Returns `consistency` as its protobuf enum value. The default is linearizable.
     pub fn consistency(&self) -> Result<i32, ApiError> {
         use mareedb_api::v1::Consistency;
         match self.text("consistency").as_deref() {
             None | Some("linearizable") => Ok(Consistency::Linearizable.into()),
             Some("stale") => Ok(Consistency::Stale.into()),
-            Some(other) => Err(ApiError::bad_request(format!("consistency is '{other}': linearizable or stale"))),
+            Some(other) => Err(ApiError::bad_request(format!("consistency is '{other}': expected linearizable or stale"))),
         }
     }
 
-    /// `max_staleness_ms`; 0 when it is not given.
+    /// Returns `max_staleness_ms`, or 0 if it is absent.
     pub fn max_staleness_ms(&self) -> Result<u64, ApiError> {
         let Some(ms) = self.number("max_staleness_ms")? else {
             return Ok(0);
         };
         if ms == 0 {
-            return Err(ApiError::bad_request("max_staleness_ms is 0; leave it out for a linearizable read"));
+            return Err(ApiError::bad_request("max_staleness_ms is 0; omit it for a linearizable read"));
         }
         if self.text("consistency").as_deref() == Some("linearizable") {
             let why =
-                "a linearizable read shows everything, and max_staleness_ms allows it to show less: both are given";
+                "consistency=linearizable cannot be combined with max_staleness_ms, which allows stale reads";
             return Err(
-                ApiError::bad_request(why).with_remedy("Leave the consistency out: max_staleness_ms is enough.")
+                ApiError::bad_request(why).with_remedy("Omit consistency when you set max_staleness_ms.")
             );
         }
         Ok(ms)
     }
 
-    /// Refuses parameters that no handler has read.
+    /// Checks that the handler has read every parameter.
     ///
     /// # Errors
-    /// An unknown parameter.
+    /// Returns an error that names the first unknown parameter.
     pub fn finish(&self) -> Result<(), ApiError> {
         let seen = self.seen.lock();
         match self.values.keys().find(|name| !seen.contains(&name.as_str())) {
@@ -194,7 +194,7 @@ impl Params {
             Some(name) => {
                 let mut known = seen.clone();
                 known.sort_unstable();
-                Err(ApiError::bad_request(format!("parameter {name} is not known here; known: {}", known.join(", "))))
+                Err(ApiError::bad_request(format!("unknown parameter {name}; expected one of: {}", known.join(", "))))
             }
         }
     }
@@ -204,7 +204,7 @@ impl FromRequestParts<App> for Params {
     type Rejection = Failure;
     async fn from_request_parts(parts: &mut Parts, app: &App) -> Result<Params, Failure> {
         let params = Params::parse(parts.uri.query().unwrap_or_default())?;
-        // Checked for every request, also if it never waits.
+        // Validate the timeout even for requests that never wait.
         app.router.deadline(params.timeout_ms)?;
         Ok(params)
     }

@@ -1,11 +1,11 @@
-//! Answers as HTTP: documents, and errors with their code.
+//! Converts JSON documents and API errors into HTTP responses.
 
 use axum::http::{HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use mareedb_api::ApiError;
 use serde::Serialize;
 
-/// A document with status 200.
+/// Returns a JSON response with status 200.
 pub(super) fn json<T: Serialize>(document: &T) -> Response {
     Json::of(document).into_response()
 }
@@ -14,7 +14,7 @@ fn with_status<T: Serialize>(status: StatusCode, document: &T) -> Response {
     Json::of(document).with_status(status)
 }
 
-/// A document in JSON.
+/// A serialized JSON document.
 pub(super) struct Json(Result<Vec<u8>, serde_json::Error>);
 
 impl Json {
@@ -39,7 +39,7 @@ impl IntoResponse for Json {
     }
 }
 
-/// An error as the answer to a request.
+/// An API error with its HTTP status.
 #[derive(Debug)]
 pub struct Failure {
     status: StatusCode,
@@ -47,11 +47,11 @@ pub struct Failure {
 }
 
 impl Failure {
-    /// An error whose HTTP status is not that of its code.
+    /// Creates a failure that overrides the error code's default HTTP status.
     pub(super) fn with_status(status: StatusCode, error: ApiError) -> Failure {
         Failure { status, error }
     }
-    /// The error's code, for metrics.
+    /// Returns the error code, for use as a metric label.
     pub(super) fn code(&self) -> &'static str {
         self.error.code.as_str()
     }
@@ -71,11 +71,11 @@ impl IntoResponse for Failure {
             response.headers_mut().insert(header::RETRY_AFTER, seconds.into());
         }
         if self.status == StatusCode::UNAUTHORIZED {
-            // A browser then asks for user and password.
+            // The challenge makes a browser prompt for a user name and password.
             let challenge = HeaderValue::from_static("Basic realm=\"Maree-DB\", charset=\"UTF-8\"");
             response.headers_mut().insert(header::WWW_AUTHENTICATE, challenge);
         }
-        // For the audit log.
+        // The audit log reads the error code from this extension.
         response.extensions_mut().insert(self.error.code);
         response
     }

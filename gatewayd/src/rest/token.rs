@@ -1,4 +1,4 @@
-//! Page tokens: a revision, the next key and a checksum, as base64. Clients must not interpret them.
+//! Page tokens, which encode a revision, the next key and a checksum in base64. They are opaque to clients.
 
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
@@ -6,7 +6,7 @@ use bytes::Bytes;
 use mareedb_api::ApiError;
 use xxhash_rust::xxh3::xxh3_64;
 
-/// Encodes the token of the page that begins at this key (not empty) and shows this revision.
+/// Encodes the token for the page that starts at the non-empty key `next` and is read at `revision`.
 pub fn write(revision: u64, next: &[u8]) -> String {
     let mut bytes = revision.to_le_bytes().to_vec();
     bytes.extend_from_slice(next);
@@ -14,10 +14,10 @@ pub fn write(revision: u64, next: &[u8]) -> String {
     URL_SAFE_NO_PAD.encode(bytes)
 }
 
-/// Decodes a token of [`write()`] to its revision and key.
+/// Decodes a token from [`write()`] into its revision and key.
 ///
 /// # Errors
-/// BAD_REQUEST: the text is no token.
+/// Returns `BAD_REQUEST` if the text is not a valid token.
 pub fn read(text: &str) -> Result<(u64, Bytes), ApiError> {
     let parse = || {
         let bytes = URL_SAFE_NO_PAD.decode(text).ok()?;
@@ -26,7 +26,7 @@ pub fn read(text: &str) -> Result<(u64, Bytes), ApiError> {
         let valid = u64::from_le_bytes(*sum) == xxh3_64(body) && !next.is_empty();
         valid.then(|| (u64::from_le_bytes(*revision), Bytes::copy_from_slice(next)))
     };
-    parse().ok_or_else(|| ApiError::bad_request("page_token is none that a page has given"))
+    parse().ok_or_else(|| ApiError::bad_request("page_token is invalid: pass the token from the previous page unchanged"))
 }
 
 #[cfg(test)]

@@ -1,4 +1,5 @@
-//! A watch as server-sent events. An event's id is its revision with the cluster, and `Last-Event-ID` brings it back.
+//! Serves watches as server-sent events. An event ID consists of the revision and the cluster ID, and a client resumes
+//! by sending it in `Last-Event-ID`.
 
 use super::App;
 use super::kv::header_text;
@@ -18,14 +19,14 @@ use serde::Serialize;
 use std::convert::Infallible;
 use std::fmt::Write;
 
-/// Browsers come back after so many milliseconds.
+/// The delay before a browser reconnects.
 const RETRY_MS: u32 = 500;
 
 fn ranges(params: &Params) -> Result<Vec<v1::KeyRange>, ApiError> {
     let (starts, ends) = (params.all("start"), params.all("end"));
     if starts.len() != ends.len() && starts.len() + ends.len() > 1 {
         return Err(ApiError::bad_request(
-            "several ranges need as many of start as of end; an empty end is that of all keys",
+            "multiple ranges need the same number of start and end parameters; an empty end means no upper bound",
         ));
     }
     let bound = |all: &[bytes::Bytes], at: usize| all.get(at).cloned().unwrap_or_default();
@@ -51,7 +52,7 @@ fn request(params: &Params, headers: &HeaderMap) -> Result<v1::WatchRequest, Api
         Some("delete") => Only::Delete,
         Some("expired") => Only::Expired,
         Some(other) => {
-            return Err(ApiError::bad_request(format!("only is '{other}': put, delete or expired")));
+            return Err(ApiError::bad_request(format!("only is '{other}': expected put, delete or expired")));
         }
     };
     let mut request = v1::WatchRequest {
@@ -66,15 +67,15 @@ fn request(params: &Params, headers: &HeaderMap) -> Result<v1::WatchRequest, Api
     };
     let mut from = params.text("from");
     params.finish()?;
-    // A browser comes back with the URL that it has begun with.
+    // The header takes precedence, because a browser reconnects with its original URL.
     if let Some(last) = header_text(headers, "last-event-id")?.map(str::trim).filter(|id| !id.is_empty()) {
         (from, request.from_unix_ms) = (Some(last.to_owned()), 0);
     }
     if let Some(from) = from {
         let (revision, cluster) = from.split_once('@').unwrap_or((&from, ""));
         request.from_revision = revision.parse().ok().filter(|revision| *revision > 0).ok_or_else(|| {
-            ApiError::bad_request(format!("'{from}' is no revision and no id of an event"))
-                .with_remedy("Give the revision of a list, or leave it out to watch from now on.")
+            ApiError::bad_request(format!("'{from}' is not a valid revision or event ID"))
+                .with_remedy("Pass the revision returned by a range read, or omit it to watch from now on.")
         })?;
         cluster.clone_into(&mut request.cluster_id);
     }
@@ -82,7 +83,7 @@ fn request(params: &Params, headers: &HeaderMap) -> Result<v1::WatchRequest, Api
 }
 
 fn add_event(out: &mut String, name: &str, id: Option<(u64, &str)>, data: &impl Serialize) {
-    // Neither can fail: into memory, and documents of strings and numbers.
+    // Neither step can fail: the documents contain only strings and numbers, and the output is in memory.
     let data = serde_json::to_string(data).unwrap_or_default();
     let _ = match id {
         Some((revision, cluster)) => write!(out, "event: {name}\nid: {revision}@{cluster}\ndata: {data}\n\n"),
@@ -90,7 +91,7 @@ fn add_event(out: &mut String, name: &str, id: Option<(u64, &str)>, data: &impl 
     };
 }
 
-/// Adds the events of a message: one for each revision, or progress.
+/// Appends one event per revision in `message`, or a progress event if it has no changes.
 fn add_events(
     out: &mut String,
     message: &v1::WatchResponse,
@@ -115,7 +116,7 @@ fn add_events(
             more,
             stale,
         };
-        // The id moves with the last part of a revision.
+        // Only the last part of a revision advances the event ID.
         add_event(out, "change", (!more).then_some((revision, cluster)), &event);
     }
     Ok(())
@@ -143,7 +144,7 @@ pub(super) async fn watch(
         }
         Some((Ok::<_, Infallible>(out), added.is_ok().then(|| (watch, cluster, String::new()))))
     });
-    // Proxies such as nginx would collect them otherwise.
+    // Prevent proxies such as nginx from buffering the events.
     let unbuffered = [("x-accel-buffering", "no")];
     Ok(([(header::CONTENT_TYPE, "text/event-stream")], unbuffered, Body::from_stream(events)).into_response())
 }

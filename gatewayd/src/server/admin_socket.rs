@@ -1,4 +1,4 @@
-//! Serves `admin.sock`: gRPC to who speaks HTTP/2, else REST. The file's mode has let the caller in.
+//! Serves `admin.sock`, with gRPC for HTTP/2 clients and REST for all others. The socket's file mode controls access.
 
 use super::middleware::Gate;
 use super::{Port, ServerContext, serve_admin};
@@ -13,19 +13,22 @@ use tokio::net::UnixListener;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
-/// Time that requests in flight have to end at a stop.
+/// The grace period for in-flight requests at shutdown.
 const STOP_LIMIT: Duration = Duration::from_secs(3);
 
-/// BOX-3: whether a process is a daemon of this node, or may have been one. storaged has the directory, and io_uring connects for it. No daemon
-/// can fork. In this order: one that is no longer on the board was reaped.
+/// Returns whether a process is, or may have been, a daemon of this node (BOX-3).
+///
+/// storaged can access the socket's directory and could connect through io_uring. Daemons cannot fork, so checking the
+/// PID is sufficient. The order of the checks matters: a daemon that is no longer on the status page has already been
+/// reaped.
 fn is_daemon(pid: i32, boards: &Boards) -> bool {
     let status = |role: &Role| boards.supervisor.read::<DaemonStatus>(Cell::Daemon(*role));
     let is_on_board = Role::DAEMONS.iter().any(|role| status(role).is_none_or(|it| it.pid.cast_signed() == pid));
-    // 0: it is outside of this node's container.
+    // A PID of 0 means that the process is outside this node's container.
     pid != 0 && (is_on_board || getpgid(Some(Pid::from_raw(pid))).is_err())
 }
 
-/// Serves until the stop.
+/// Serves the admin socket until shutdown.
 pub(crate) async fn serve(context: ServerContext, boards: Arc<Boards>, rest: axum::Router, grpc: axum::Router) {
     let listener = inherited(ADMIN_FD).map(std::os::unix::net::UnixListener::from);
     let listener = listener.and_then(|it| it.set_nonblocking(true).and_then(|()| UnixListener::from_std(it)).ok());

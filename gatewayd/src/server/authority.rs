@@ -1,38 +1,38 @@
-//! Corrects the `:authority` header of gRPC's C core, where it is not valid in HTTP/2.
+//! Repairs invalid `:authority` headers sent by gRPC's C core, which the C++, Python, Ruby and PHP clients use.
 //!
-//! C++, Python, Ruby and PHP have that core. Given several addresses, such a client puts all of them into the header, and hyper refuses the
-//! request. Nobody here reads the header, so each character that could be invalid becomes a dot: lengths stay, and with them HPACK's
-//! tables. Only that core writes the header's name out, which is how it is found. Of other connections, and of its own with one address,
-//! only the first request is checked.
+//! Given several addresses, such a client puts all of them in the header, and hyper rejects the request. The header is
+//! unused here, so every potentially invalid character is replaced with a dot. This preserves lengths and thus keeps
+//! the HPACK tables in sync. The header is found by its literal name, which only the C core sends. Scanning stops after
+//! the first request unless that request lists several addresses.
 
 const HEADER_BYTES: usize = 9;
-/// Type of the frame that begins a request.
+/// The type of the frame that starts a request.
 const HEADERS: u8 = 1;
-/// HPACK's literal name, with its length before it.
+/// The header name as a length-prefixed HPACK literal.
 const NAME: &[u8; 11] = b"\x0a:authority";
 
-/// Parses the frames of a connection, after the preface of HTTP/2.
+/// Scans the frames that follow the HTTP/2 preface and repairs `:authority`.
 #[derive(Debug, Default)]
 pub struct Authority {
     header: [u8; HEADER_BYTES],
-    /// Bytes of the frame's header that have come.
+    /// The number of frame header bytes received so far.
     header_len: usize,
-    /// Bytes of the frame's payload that are still to come.
+    /// The number of payload bytes remaining in the current frame.
     payload_left: usize,
     field: Field,
-    /// The header names several addresses.
+    /// Whether `:authority` lists several addresses.
     has_several: bool,
     is_done: bool,
 }
 
-/// Where in the HPACK block the next byte is.
+/// The scanner's position in an HPACK block.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Field {
-    /// In [`NAME`], of which so many bytes have come.
+    /// Matching [`NAME`], with the number of bytes matched so far.
     Name(usize),
-    /// In the length of the value: the part that is known, and the shift of the next one.
+    /// Reading the value's length, with the partial length and the shift for the next byte.
     Length(usize, Option<u32>),
-    /// In the value, of which so many bytes are still to come.
+    /// Reading the value, with the number of bytes remaining.
     Value(usize),
     Past,
 }
@@ -44,7 +44,7 @@ impl Default for Field {
 }
 
 impl Authority {
-    /// Takes the next bytes of the connection, and corrects them in place.
+    /// Scans the next bytes of the connection and repairs them in place.
     pub fn correct(&mut self, mut bytes: &mut [u8]) {
         while !self.is_done && !bytes.is_empty() {
             if self.header_len < HEADER_BYTES {
@@ -80,7 +80,8 @@ impl Authority {
                 more => Field::Name(more),
             },
             Field::Name(_) => Field::Name(usize::from(*byte == NAME[0])),
-            // Seven bits; the eighth means a Huffman code, which that core does not use. All ones: more follows.
+            // The length has a 7-bit prefix, and 127 means that it continues. The high bit marks Huffman coding, which
+            // the C core does not use.
             Field::Length(_, None) => match *byte {
                 127 => Field::Length(127, Some(0)),
                 length @ 1..127 => Field::Value(length.into()),
@@ -113,7 +114,7 @@ mod tests {
         [&length[1..], &[kind, 4, 0, 0, 0, 1], payload].concat()
     }
 
-    /// As gRPC's C core writes them.
+    /// Encodes a HEADERS frame as gRPC's C core does.
     fn headers(authority: &str) -> Vec<u8> {
         let length = match authority.len() {
             length @ ..127 => vec![u8::try_from(length).unwrap()],

@@ -1,4 +1,5 @@
-//! A client's socket: limits the time for headers and closes gently over HTTP/1, and corrects `:authority` over HTTP/2.
+//! Wraps a client socket. It adds a header timeout and a lingering close for HTTP/1, and repairs `:authority` for
+//! HTTP/2.
 
 use super::authority::Authority;
 use std::io;
@@ -10,12 +11,12 @@ use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::time::{Instant, Sleep, sleep_until};
 
-/// Time limit for the headers of a request over HTTP/1, from their first byte.
+/// The time limit for receiving HTTP/1 request headers, measured from their first byte.
 const HEADERS_LIMIT: Duration = Duration::from_secs(10);
 
-/// After its last answer a connection of HTTP/1 discards what the client still sends, until the client is silent for this long.
+/// After its last response, an HTTP/1 connection discards input until the client has been silent for this long.
 const LINGER_LIMIT: Duration = Duration::from_secs(2);
-/// It does so for this long at most, which lets a slow link finish an upload that was rejected at its headers.
+/// The maximum total linger time. It lets a slow client finish an upload that was rejected based on its headers.
 const LINGER_MAX: Duration = Duration::from_secs(30);
 
 /// Counts requests with complete headers.
@@ -23,7 +24,7 @@ const LINGER_MAX: Duration = Duration::from_secs(30);
 pub struct Requests {
     begun: AtomicU64,
     ended: AtomicU64,
-    /// Whether the last answer is an error, which may have come before the body.
+    /// Whether the last response was an error, which may have been sent before the request body was read.
     has_failed: AtomicBool,
 }
 
@@ -32,13 +33,13 @@ pub struct Requests {
 pub struct RequestGuard(Arc<Requests>);
 
 impl Requests {
-    /// The headers of a request are complete.
+    /// Records that a request's headers are complete.
     pub fn open(self: &Arc<Self>) -> RequestGuard {
         self.begun.fetch_add(1, Ordering::Relaxed);
         RequestGuard(self.clone())
     }
 
-    /// Notes the status of an answer.
+    /// Records the status of a response.
     pub fn answered(&self, status: http::StatusCode) {
         self.has_failed.store(!status.is_success(), Ordering::Relaxed);
     }
@@ -62,12 +63,12 @@ impl Drop for RequestGuard {
     }
 }
 
-/// A connection whose first bytes were read already.
+/// A connection that replays the bytes already read for protocol detection.
 pub struct ClientStream<S> {
     first_bytes: Vec<u8>,
     stream: S,
     protocol: Protocol,
-    /// Set once it is closed for writing: the timer of the client's silence, and the latest end.
+    /// The idle timer and the final deadline of a lingering close. Set once the write side is shut down.
     lingering: Option<(Pin<Box<Sleep>>, Instant)>,
 }
 
@@ -79,20 +80,20 @@ enum Protocol {
 /// Limits the time for the headers of the next request.
 struct HeaderTimer {
     requests: Arc<Requests>,
-    /// When they began, and the number of requests before.
+    /// The time when the headers started to arrive, and the number of earlier requests.
     began: Option<(Instant, u64)>,
     timer: Option<Pin<Box<Sleep>>>,
 }
 
 impl<S> ClientStream<S> {
-    /// Over HTTP/1.
+    /// Wraps an HTTP/1 connection.
     pub fn http1(first_bytes: Vec<u8>, stream: S, requests: Arc<Requests>) -> ClientStream<S> {
         let began = Some((Instant::now(), requests.begun()));
         let protocol = Protocol::Http1(HeaderTimer { requests, began, timer: None });
         ClientStream { first_bytes, stream, protocol, lingering: None }
     }
 
-    /// Over HTTP/2; `grpc`: with a corrected `:authority`.
+    /// Wraps an HTTP/2 connection. If `grpc` is set, `:authority` is repaired.
     pub fn http2(first_bytes: Vec<u8>, stream: S, grpc: bool) -> ClientStream<S> {
         let protocol = Protocol::Http2(grpc.then(Authority::default));
         ClientStream { first_bytes, stream, protocol, lingering: None }
@@ -100,21 +101,21 @@ impl<S> ClientStream<S> {
 }
 
 impl HeaderTimer {
-    /// The client has sent bytes.
+    /// Starts the timeout when the first bytes of a new request arrive.
     fn on_bytes(&mut self) {
         if self.began.is_none() && !self.requests.are_open() {
             self.began = Some((Instant::now(), self.requests.begun()));
         }
     }
 
-    /// Ready when the headers take too long.
+    /// Returns `Ready` when the headers have timed out.
     fn poll_late(&mut self, context: &mut Context<'_>) -> Poll<()> {
         match self.began {
             Some((at, begun)) if begun == self.requests.begun() => {
                 let new = || Box::pin(sleep_until(at + HEADERS_LIMIT));
                 self.timer.get_or_insert_with(new).as_mut().poll(context)
             }
-            // They are complete: what follows is a body, or the next request.
+            // The headers are complete, so further bytes belong to a body or to the next request.
             _ => {
                 (self.began, self.timer) = (None, None);
                 Poll::Pending
@@ -161,7 +162,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for ClientStream<S> {
         let this = &mut *self;
         let Some((limit, latest)) = &mut this.lingering else {
             ready!(Pin::new(&mut this.stream).poll_shutdown(context))?;
-            // RFC 9112, 9.6: bytes that come after the close would reset the connection, and the client would lose the answer.
+            // RFC 9112, 9.6: data arriving after the close would reset the connection, and the client would lose the
+            // response.
             if matches!(&this.protocol, Protocol::Http1(headers) if headers.requests.may_have_unread_body()) {
                 this.lingering =
                     Some((Box::pin(sleep_until(Instant::now() + LINGER_LIMIT)), Instant::now() + LINGER_MAX));

@@ -1,4 +1,5 @@
-//! Serves REST over HTTP/2 with the h2 library. hyper, which serves everything else, cannot send `100 Continue` there.
+//! Serves REST over HTTP/2 with the h2 library. hyper, which serves everything else, cannot send `100 Continue` over
+//! HTTP/2.
 
 use super::client_stream::ClientStream;
 use super::middleware::{Gate, ReceivedBody};
@@ -23,7 +24,7 @@ use std::time::{Duration, SystemTime};
 use tokio::sync::Notify;
 use tokio::time::{sleep, timeout};
 
-/// The flow control window for request bodies, of a stream and of the whole connection.
+/// The flow control window for request bodies, both per stream and per connection.
 const WINDOW_BYTES: u32 = 1 << 20;
 const HEADER_BYTES_MAX: u32 = 16 << 10;
 /// The time limit for the response to a ping, which may be queued behind a slow upload.
@@ -40,7 +41,7 @@ pub(super) async fn serve(stream: ClientStream<Socket>, gate: Gate, watchdog: &W
         .max_local_error_reset_streams(Some(LATE_FRAMES_MAX))
         .handshake(stream)
         .await?;
-    let mut hangs = pin!(until_client_hangs(connection.ping_pong().expect("it is taken only here")));
+    let mut hangs = pin!(until_client_hangs(connection.ping_pong().expect("the ping handle is taken only once")));
     let executor = watchdog.stream_executor();
     loop {
         tokio::select! {
@@ -93,7 +94,7 @@ async fn respond(
     if is_empty { Ok(()) } else { send_body(body, stream).await }
 }
 
-/// Passes a body on no faster than the client reads it.
+/// Sends a body no faster than the client reads it.
 async fn send_body(mut body: AnswerBody, mut stream: SendStream<Bytes>) -> Served {
     loop {
         let frame = tokio::select! {
@@ -120,9 +121,10 @@ async fn send_body(mut body: AnswerBody, mut stream: SendStream<Bytes>) -> Serve
 
 struct RequestBody {
     stream: RecvStream,
-    /// What is left of its `content-length`.
+    /// The number of bytes remaining according to `content-length`.
     left_bytes: Option<u64>,
-    /// Notified at the first read, if the client waits for `100 Continue`. So a request can be rejected before that.
+    /// Notified on the first read if the client waits for `100 Continue`, so that a request can be rejected before its
+    /// body is sent.
     wanted: Option<Arc<Notify>>,
 }
 

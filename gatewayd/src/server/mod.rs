@@ -1,4 +1,4 @@
-//! Accepts connections, and finds out what each of them speaks.
+//! Accepts connections and detects their protocol.
 
 pub(crate) mod admin_socket;
 pub mod authority;
@@ -34,68 +34,70 @@ use tokio::sync::{Notify, Semaphore, watch};
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
-/// A connection whose first bytes do not come within this time is closed.
+/// A connection is closed if its first bytes do not arrive within this time.
 const FIRST_BYTES_LIMIT: Duration = Duration::from_secs(10);
-/// Idle time after which a connection over HTTP/1 is closed. Longer than the pools of most clients and proxies keep theirs (90 s): a
-/// request on its way to a connection that is being closed is lost.
+/// The idle timeout for HTTP/1 connections. It exceeds the pool timeout of most clients and proxies (90 s), because a
+/// request sent while the server is closing the connection is lost.
 const HTTP1_IDLE_LIMIT: Duration = Duration::from_secs(120);
-/// How clients know of that limit; less, since a request needs time to arrive.
+/// The idle timeout advertised to clients. It is shorter than the real one to allow for requests in transit.
 pub(crate) const KEEP_ALIVE: &str = "timeout=115";
 /// The first bytes of an HTTP/2 connection.
 const PREFACE: &[u8; 24] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
-/// Requests that one HTTP/2 connection may have open.
+/// The maximum number of concurrent requests per HTTP/2 connection.
 const STREAMS_MAX: u32 = 256;
-/// Streams that a client may cancel before they are looked at. h2's own 20 close the connection of a client whose deadlines pass together.
+/// The maximum number of streams that a client may reset before they are accepted. h2's default of 20 would disconnect
+/// a client whose deadlines expire together.
 const RESETS_AT_ONCE_MAX: usize = 1_000;
-/// Frames for forgotten streams in a connection's life. Each upload that is refused under overload may leave some.
+/// The maximum number of frames for closed streams over a connection's lifetime. Each upload rejected under overload
+/// may cause a few.
 const LATE_FRAMES_MAX: usize = 1 << 20;
-/// Time between pings over HTTP/2, by which a connection is closed whose client hangs, though its kernel answers.
+/// The HTTP/2 ping interval. Pings detect a client that hangs while its kernel still responds.
 const PING_INTERVAL: Duration = Duration::from_secs(20);
-/// TCP keepalive: idle time before the first probe.
+/// The idle time before the first TCP keepalive probe.
 const KEEPALIVE_IDLE_S: u32 = 30;
-/// Time between probes.
+/// The interval between TCP keepalive probes.
 const KEEPALIVE_INTERVAL_S: u32 = 10;
-/// Unanswered probes after which the connection is closed.
+/// The number of unanswered keepalive probes after which the connection is closed.
 const KEEPALIVE_PROBES: u32 = 3;
-/// Bytes between hyper and the task that has a client's socket, in each direction.
+/// The capacity, per direction, of the pipe between hyper and the fast-path task.
 const PIPE_BYTES: usize = 64 << 10;
-/// Most unsent bytes of answers in the kernel. By default it takes some megabytes from whichever streams are next, and then nothing from
-/// any for as long as a slow client needs for those: the others would look unread.
+/// The limit on unsent response bytes in the kernel. By default the kernel accepts megabytes from whichever streams
+/// come first and then blocks until a slow client has read them, so the other streams would appear stalled.
 const UNSENT_BYTES_MAX: u32 = 128 << 10;
-/// Delay after an accept that failed: without descriptors the next one fails, too, until a connection has ended.
+/// The delay after a failed accept. If file descriptors are exhausted, retries fail until a connection closes.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(20);
-/// Time that requests in flight have to end at a stop.
+/// The grace period for in-flight requests at shutdown.
 const STOP_LIMIT: Duration = Duration::from_secs(3);
-/// Time until a connection without a request is closed at a stop. Requests on their way need it; but new connections wait until this
-/// process has ended and the next gatewayd begins.
+/// The time after which an idle connection is closed at shutdown. It allows for requests in transit, but is short
+/// because new connections wait until this process has exited and the next gatewayd has started.
 const IDLE_LIMIT: Duration = Duration::from_millis(200);
 
-/// The port on which a connection came.
+/// The port that accepted a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Port {
-    /// REST, the dashboard and metrics.
+    /// REST, the console and metrics.
     Rest,
-    /// gRPC and the streams of peers.
+    /// gRPC and peer streams.
     Grpc,
 }
 
-/// What both ports share.
+/// The state shared by both ports.
 #[derive(Clone)]
 pub struct ServerContext {
-    /// Carries out requests.
+    /// Routes and executes requests.
     pub router: Arc<Router>,
     /// Serves the gRPC fast path.
     pub kv: Arc<KvService>,
     /// Streams to other nodes.
     pub peers: Arc<Peers>,
-    /// Turns true at a graceful stop.
+    /// Becomes true when a graceful shutdown starts.
     pub stop: watch::Receiver<bool>,
-    /// Has a receiver for each connection of a client.
+    /// Tracks client connections, each of which holds a receiver.
     pub clients: Arc<watch::Sender<()>>,
 }
 
 impl ServerContext {
-    /// Waits until the stop, and until no client is connected whose requests may need other nodes.
+    /// Waits until shutdown has started and all clients, whose requests may need other nodes, have disconnected.
     async fn all_clients_gone(&self) {
         // The sender lives as long as this process.
         let _ = self.stop.clone().wait_for(|stop| *stop).await;
@@ -103,7 +105,7 @@ impl ServerContext {
     }
 }
 
-/// Serves one port until the stop; then requests in flight end, within limits.
+/// Serves one port until shutdown, then gives in-flight requests a grace period to finish.
 pub async fn serve(context: ServerContext, listener: TcpListener, routes: axum::Router, port: Port) {
     let slots = usize::try_from(context.router.config.limits.connections_max).unwrap_or(usize::MAX);
     let slots = Arc::new(Semaphore::new(slots.min(Semaphore::MAX_PERMITS)));
@@ -124,31 +126,32 @@ pub async fn serve(context: ServerContext, listener: TcpListener, routes: axum::
         let stream = match accepted {
             Ok((stream, _)) => stream,
             Err(error) => {
-                // Too many open files, or a connection that was gone before it was accepted.
-                tracing::warn!(%error, "accept");
+                // Either there are too many open files, or the connection was aborted before it was accepted.
+                tracing::warn!(%error, "failed to accept a connection");
                 queue.on_accept_error(&listener);
                 sleep(ACCEPT_RETRY_DELAY).await;
                 continue;
             }
         };
-        // Peers need no slot: one is taken once it is known that the connection is a client's.
+        // Peers need no slot, so one is acquired only once the connection is known to be a client's.
         let (context, gate, slots) = (context.clone(), gate.for_connection(queue.on_accepted()), slots.clone());
         connections.spawn(async move {
             if let Err(error) = serve_connection(context, stream, gate, slots, port).await {
-                tracing::debug!(%error, "connection ended");
+                tracing::debug!(%error, "connection closed");
             }
         });
     }
     drop(listener);
     let drained = timeout(STOP_LIMIT, async { while connections.join_next().await.is_some() {} });
     if drained.await.is_err() {
-        tracing::info!("connections that did not end in time are closed");
+        tracing::info!("closing connections that are still open after the shutdown grace period");
     }
 }
 
 type Served = Result<(), Box<dyn std::error::Error + Send + Sync>>;
 
-/// Finds out who has made a connection, and what it speaks. `None`: it was closed before, as by a check whether the port is open.
+/// Identifies the client and reads enough bytes to detect the protocol. Returns `None` if the connection closes first,
+/// as with a TCP health check.
 async fn open(context: &ServerContext, stream: TcpStream) -> io::Result<Option<(Socket, Client, Vec<u8>)>> {
     let (tls, from) = (&context.peers.tls, stream.peer_addr()?.ip().to_canonical());
     let mut client = Client { address: Some(from), is_local: is_local(&stream), ..Client::local(Transport::Plain) };
@@ -169,7 +172,7 @@ async fn open(context: &ServerContext, stream: TcpStream) -> io::Result<Option<(
     Ok(first_bytes(&mut socket).await.ok().map(|first| (socket, client, first)))
 }
 
-/// Awaits the beginning of a connection. `None`: it takes too long (SEC-6), or the node stops.
+/// Awaits the setup of a connection. Returns `None` if it times out (SEC-6) or the node shuts down.
 async fn in_time<T>(context: &ServerContext, beginning: impl Future<Output = T>) -> Option<T> {
     let mut stop = context.stop.clone();
     let idle = async {
@@ -182,7 +185,8 @@ async fn in_time<T>(context: &ServerContext, beginning: impl Future<Output = T>)
     }
 }
 
-/// Serves a connection of `admin.sock`, behind the gate of REST or that of gRPC. It needs no slot: an operator gets in when all are taken.
+/// Serves an `admin.sock` connection through the REST or gRPC middleware. It needs no connection slot, so an operator
+/// can connect even when all are in use.
 pub(crate) async fn serve_admin(context: ServerContext, mut stream: Socket, [rest, grpc]: [Gate; 2]) -> Served {
     let _client = context.clients.subscribe();
     let Some(Ok(first)) = in_time(&context, first_bytes(&mut stream)).await else {
@@ -206,10 +210,10 @@ async fn serve_connection(
 ) -> Served {
     stream.set_nodelay(true)?;
     keep_alive(&stream)?;
-    // Of the streams of other nodes only replies are sent here.
+    // On a peer stream this affects only replies, since nothing else is sent on an accepted connection.
     SockRef::from(&stream).set_tcp_notsent_lowat(UNSENT_BYTES_MAX)?;
     let (connected, renewals) = (context.clients.subscribe(), context.peers.tls.renewals());
-    // Boxed: a handshake takes some kilobytes, for a moment.
+    // The future is boxed because the handshake briefly needs several kilobytes.
     let Some((stream, client, first)) =
         in_time(&context, Box::pin(open(&context, stream))).await.transpose()?.flatten()
     else {
@@ -223,36 +227,36 @@ async fn serve_connection(
         }
         return Ok(());
     }
-    // Beyond limits.connections_max a connection is closed at once: the client notices and can go elsewhere.
+    // Close connections beyond limits.connections_max immediately, so that the client can try another node.
     let Ok(_slot) = slots.try_acquire_owned() else {
         return Ok(());
     };
     let gate = gate.of(Arc::new(client));
-    // A client may take as long to read as a request may take.
+    // The maximum request timeout also limits how long a client may take to read a response.
     let limit = Duration::from_millis(context.router.config.limits.timeout_ms_max);
     let watchdog = Watchdog::new(limit);
     if first != PREFACE {
         let stream = ClientStream::http1(first, stream, gate.requests());
         return serve_http(&context, stream, gate, renewals, &watchdog, false).await;
     }
-    // The gate refuses all of it but health checks.
+    // If required TLS is missing, bypass the fast path so that the middleware rejects everything except health checks.
     if port == Port::Rest || gate.lacks_tls() {
         let stream = ClientStream::http2(first, stream, port == Port::Grpc);
         return serve_http(&context, stream, gate, renewals, &watchdog, true).await;
     }
     let (near, far) = tokio::io::duplex(PIPE_BYTES);
     let socket = ClientSocket::new(context.kv.clone(), gate.client().clone(), stream, near, watchdog.answers());
-    // A task of its own, which ends with this one: hyper has nothing to do for most requests.
+    // Most requests do not involve hyper, so the fast path runs in a separate task, which is aborted with this one.
     let mut serving = JoinSet::new();
     serving.spawn(pauses::serve(gate.connected_at(), socket.run()));
     let stream = ClientStream::http2(first, Box::new(far) as Socket, true);
     let served = serve_http(&context, stream, gate, renewals, &watchdog, true).await;
     if served.is_err() {
-        // The client still learns why, and which calls were carried out.
+        // Allow time to tell the client why the connection is closing and which calls were executed.
         let _ = timeout(IDLE_LIMIT, serving.join_next()).await;
         return served;
     }
-    // The calls that are left have their time. No more begin.
+    // Let the remaining calls finish. No new calls are accepted.
     match timeout(2 * limit, serving.join_next()).await? {
         Some(served) => Ok(served??),
         None => Ok(()),
@@ -305,8 +309,8 @@ async fn serve_http(
         None => std::future::pending().await,
     };
     let served = async {
-        // Before a stop HTTP/2 clients are asked at once to go elsewhere. Over HTTP/1 answers do that, and a connection without a request
-        // stays open: one may be on its way.
+        // When draining starts, HTTP/2 clients immediately get a GOAWAY. HTTP/1 clients get `Connection: close` with
+        // their next response, and idle connections stay open because a request may be in transit.
         let is_draining = tokio::select! {
             served = serving.as_mut() => return served,
             _ = stop.wait_for(|stop| *stop) => false,
@@ -316,7 +320,7 @@ async fn serve_http(
         };
         closing.notify_one();
         if is_draining {
-            // Clients that do not know it yet are served until the stop.
+            // Clients that have not seen the GOAWAY yet are served until shutdown.
             tokio::select! {
                 served = serving.as_mut() => return served,
                 _ = stop.wait_for(|stop| *stop) => {}
@@ -324,21 +328,21 @@ async fn serve_http(
         }
         tokio::select! {
             served = serving.as_mut() => served,
-            // Half a request, or a client of HTTP/2 that does not answer: hyper would wait for them.
+            // hyper would keep waiting for a partial request or an unresponsive HTTP/2 client.
             () = watchdog.idle_for(IDLE_LIMIT) => Ok(()),
         }
     };
-    let unread = "the client does not read what it has asked for";
+    let unread = "the client is not reading its responses";
     tokio::select! {
         served = watchdog.serve(served) => served.unwrap_or_else(|| Err(unread.into())),
         () = watchdog.unread_answer() => Err(unread.into()),
-        // Requests in flight have time to end, and watches are cut.
-        () = outdated().then(|()| sleep(STOP_LIMIT)) => Err("its certificate may count no more".into()),
+        // In-flight requests get a grace period, after which watches are terminated.
+        () = outdated().then(|()| sleep(STOP_LIMIT)) => Err("the client certificate may no longer be valid".into()),
     }
 }
 
-/// Reads as much as shows what the connection speaks: eight bytes, less than the shortest request, or the whole preface of HTTP/2, since
-/// hyper would wait for its rest without end.
+/// Reads enough to detect the protocol: eight bytes, which is less than the shortest request. An HTTP/2 preface is read
+/// in full, because hyper would wait for the rest indefinitely.
 async fn first_bytes(stream: &mut Socket) -> io::Result<Vec<u8>> {
     let mut first = vec![0; MAGIC.len()];
     stream.read_exact(&mut first).await?;
@@ -350,7 +354,7 @@ async fn first_bytes(stream: &mut Socket) -> io::Result<Vec<u8>> {
     Ok(first)
 }
 
-/// Whether a connection comes from this machine.
+/// Returns whether a connection comes from this machine.
 fn is_local(stream: &TcpStream) -> bool {
     let (Ok(own), Ok(peer)) = (stream.local_addr(), stream.peer_addr()) else {
         return false;
@@ -358,7 +362,7 @@ fn is_local(stream: &TcpStream) -> bool {
     peer.ip() == own.ip() || peer.ip().to_canonical().is_loopback()
 }
 
-/// Sets TCP keepalive, so that a host that vanished does not keep its slot.
+/// Enables TCP keepalive, so that an unreachable host does not hold its connection slot forever.
 fn keep_alive(stream: &TcpStream) -> nix::Result<()> {
     setsockopt(stream, sockopt::KeepAlive, &true)?;
     setsockopt(stream, sockopt::TcpKeepIdle, &KEEPALIVE_IDLE_S)?;
@@ -379,7 +383,7 @@ mod tests {
     use tokio::task::JoinHandle;
     use tokio::time::Instant;
 
-    /// A served port of gRPC, and the sender that stops it.
+    /// Starts a gRPC server. Returns its address, its stop signal and its task.
     async fn serve_port(
         node: &NodeInProcess,
         routes: axum::Router,
@@ -403,7 +407,7 @@ mod tests {
         (addr, stop, serving)
     }
 
-    /// Without routes: what reaches them is UNIMPLEMENTED.
+    /// The server has no routes, so any call that reaches hyper fails with UNIMPLEMENTED.
     #[tokio::test]
     async fn from_the_second_request_on_keys_are_served_without_hyper() {
         use mareedb_api::v1::{GetRequest, kv_client::KvClient};
@@ -415,11 +419,11 @@ mod tests {
             let get = GetRequest { key: "key".into(), timeout_ms: 1, ..GetRequest::default() };
             codes.push(client.get(get).await.unwrap_err().code());
         }
-        // The node knows no cluster yet.
+        // The node has not joined a cluster yet.
         assert_eq!(codes[2..], [tonic::Code::Unavailable; 2], "{codes:?}");
     }
 
-    /// As when a node was busy for longer than the deadlines of a client's calls.
+    /// Simulates a node that was busy for longer than the deadlines of a client's calls.
     #[tokio::test]
     async fn calls_that_are_cancelled_together_leave_the_connection_open() {
         let node = NodeInProcess::small("{}");
@@ -430,7 +434,7 @@ mod tests {
         };
         let mut sent = [&PREFACE[..], &frame(4, 0, 0, &[])].concat();
         for stream in (1..100).step_by(2) {
-            // POST http /, and CANCEL.
+            // Send HEADERS for `POST /`, followed by RST_STREAM with CANCEL.
             sent.extend(frame(1, 4, stream, &[0x83, 0x86, 0x84]));
             sent.extend(frame(3, 0, stream, &[0, 0, 0, 8]));
         }
@@ -449,7 +453,7 @@ mod tests {
         }
     }
 
-    /// A client that sends all before it reads, as Python's does.
+    /// Simulates a client that sends the entire request before reading, as Python's does.
     #[tokio::test]
     async fn an_upload_that_is_refused_before_its_body_gets_the_answer() {
         let node = NodeInProcess::small("{}");
@@ -479,32 +483,32 @@ mod tests {
                 .await;
         let mut peer = connect(MAGIC).await;
         let settings = [&PREFACE[..], &[0, 0, 0, 4, 0, 0, 0, 0, 0]].concat();
-        // The last one sends no answer, not even to the ping by which HTTP/2 ends a connection.
+        // The last client never responds, not even to the ping of an HTTP/2 graceful shutdown.
         let silent: [&[u8]; 4] = [b"", b"GET", b"GET / HTTP/1.1\r\n", &settings];
         let mut connections = Vec::new();
         for bytes in silent {
             connections.push(connect(bytes).await);
         }
-        // All of them are accepted, since the last one is.
+        // Once the last connection has been accepted, so have all the others.
         let mut first = [0];
         connections[3].read_exact(&mut first).await.unwrap();
         let stopped = Instant::now();
         stop.send_replace(true);
         for (mut connection, bytes) in connections.into_iter().zip(silent) {
-            // Its end, or a reset for what was not read.
+            // Expect EOF, or a reset if the server left data unread.
             let _ = connection.read_to_end(&mut Vec::new()).await;
-            assert!(stopped.elapsed() < STOP_LIMIT, "{bytes:?} is waited for");
+            assert!(stopped.elapsed() < STOP_LIMIT, "shutdown waited for {bytes:?}");
         }
         assert!(!serving.is_finished());
         let mut end = [0];
         let ended = timeout(IDLE_LIMIT, peer.read(&mut end)).await;
-        assert!(ended.is_err(), "an upload may need other nodes: {ended:?}");
+        assert!(ended.is_err(), "peer streams must stay open during an upload: {ended:?}");
         upload.write_all(b"ole").await.unwrap();
         let mut answer = String::new();
         upload.read_to_string(&mut answer).await.unwrap();
         assert!(answer.ends_with("\r\n\r\nwhole"), "{answer}");
         serving.await.unwrap();
-        // Its end, or a reset.
+        // Expect EOF or a reset.
         assert!(matches!(peer.read(&mut end).await, Ok(0) | Err(_)));
         assert!(stopped.elapsed() < STOP_LIMIT);
     }

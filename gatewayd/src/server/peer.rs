@@ -1,4 +1,4 @@
-//! Serves a stream that another node has dialled.
+//! Serves inbound peer streams.
 
 use crate::auth::{Client, Transport};
 use crate::daemons::Written;
@@ -28,17 +28,17 @@ use tokio::sync::mpsc;
 use tokio::time::{Instant, timeout, timeout_at};
 use tokio_util::codec::{Framed, FramedRead, FramedWrite};
 
-/// A connection without a hello by then is closed.
+/// A connection is closed if its hello does not arrive within this time.
 const HELLO_LIMIT: Duration = Duration::from_secs(2);
-/// Forwarded calls that one stream may have open.
+/// The maximum number of forwarded calls in flight per stream.
 const CALLS_MAX: usize = 4096;
-/// Capacity that a read needs: about the largest page that a configuration allows. The largest values are longer.
+/// The capacity required to admit a read, roughly the largest configurable page. A single value can be larger.
 const PAGE_BYTES: usize = 2 << 20;
 
-/// Serves the stream until it ends, after [`MAGIC`](crate::peer::frame::MAGIC).
+/// Serves a peer stream until it closes. The caller has already read [`MAGIC`](crate::peer::frame::MAGIC).
 ///
 /// # Errors
-/// The stream broke, or its bytes are no frames.
+/// Returns an error if the connection fails or carries invalid frames.
 pub(crate) async fn serve(
     router: Arc<Router>,
     peers: Arc<Peers>,
@@ -50,26 +50,26 @@ pub(crate) async fn serve(
     let mut framed = Framed::new(stream, Codec::HELLOS);
     let first = timeout(HELLO_LIMIT, framed.next()).await.map_err(|_| io::Error::from(io::ErrorKind::TimedOut))?;
     let Some(Frame::Open(open)) = first.transpose()? else {
-        return Err(io::Error::other("a peer stream begins with a hello"));
+        return Err(io::Error::other("a peer stream must start with a hello"));
     };
     let (purpose, hello) = *open;
     let certificate = client.certificate.as_ref();
     let tls_problem = match (client.transport, certificate) {
         (Transport::Node, Some(certificate)) => peers.tls.why_not_of(certificate, &hello.identity.name),
         (Transport::Plain, _) => {
-            peers.tls.why_not_plain().map(|why| format!("the node that was dialled takes no stream without: {why}"))
+            peers.tls.why_not_plain().map(|why| format!("the remote node does not accept plaintext peer connections: {why}"))
         }
-        // SEC-4
-        _ => Some("a stream between nodes needs a node's certificate".into()),
+        // SEC-4: only a node certificate identifies a peer.
+        _ => Some("a peer connection requires a node certificate".into()),
     };
     if let Some(why) = tls_problem {
         router.audit.peer_refused(from, &format!("{}: {TLS}{why}", hello.identity.name));
-        // Release 0.1 would take a rejection for that of another cluster.
+        // Release 0.1 would interpret a rejection as a cluster mismatch.
         return if hello.has_release(0, 2) { framed.send(Frame::Reject(format!("{TLS}{why}"))).await } else { Ok(()) };
     }
     let _plain = certificate.is_none().then(|| peers.tls.plain.open(PlainKind::Peer, from));
-    // The port is older than this process, and consensusd may need a moment to report this node's identity. A rejection would look like
-    // another cluster, and make the peer wait longer.
+    // The port was listening before this process started, and consensusd may not have reported this node's identity
+    // yet. A rejection would look like a cluster mismatch and make the peer back off for longer.
     let _ = timeout(HELLO_LIMIT, peers.wait_for_identity()).await;
     let mut identities = peers.identities();
     let Some(mine) = peers.hello(hello.identity.id) else {
@@ -83,25 +83,25 @@ pub(crate) async fn serve(
                 peer = hello.identity.name,
                 addr = hello.identity.addr,
                 why,
-                "a peer is turned away; it tries again, which is not logged for an hour"
+                "rejected a peer connection; its retries are not logged for an hour"
             );
         }
         return framed.send(Frame::Reject(why)).await;
     }
-    // Taken before the peer is accepted: all its calls are newer.
+    // Take the timestamp before accepting the peer, so that all of its calls are newer.
     let connected_at = router.pauses.connected_now();
     framed.send(Frame::Accept(Box::new(mine))).await?;
     let served = async {
         match purpose.way() {
             Some(way) => serve_frames(&peers, hello, way, framed).await,
-            // BFT-10: what another node asks for would be signed by this one.
+            // BFT-10: discard forwarded calls, because this node would sign them as its own.
             None if router.is_bft() => tokio::io::copy(framed.get_mut(), &mut tokio::io::sink()).await.map(drop),
             None => serve_calls(router, connected_at, (&hello.identity, certificate.is_some()), framed).await,
         }
     };
     tokio::select! {
             served = served => served,
-            // FORM-2: the peer dials again, and gets the new identity, maybe of another cluster than its own.
+            // FORM-2: the peer reconnects and learns the new identity, which may belong to a different cluster.
             _ = identities.changed() => Ok(()),
     () = peers.tls.outdated(renewals, certificate) => Ok(()),
         }
@@ -109,28 +109,29 @@ pub(crate) async fn serve(
 
 async fn serve_frames(peers: &Peers, hello: PeerHello, way: Way, mut framed: Framed<Socket, Codec>) -> io::Result<()> {
     *framed.codec_mut() = Codec::PEER_FRAMES;
-    // Moved into each message and back, not copied.
+    // The hello is moved into each message and back out to avoid cloning it.
     let mut from = Box::new(hello);
     while let Some(frame) = framed.next().await {
         let Frame::Peer(frame) = frame? else {
-            return Err(io::Error::other("a stream of peer frames has another frame"));
+            return Err(io::Error::other("unexpected frame type on a consensus stream"));
         };
         let message = PeerIn::Frame { from, frame };
         peers.send_to_consensus(&message, way);
         let PeerIn::Frame { from: back, .. } = message else {
-            unreachable!("it was made a frame");
+            unreachable!("the message was constructed as a frame");
         };
         from = back;
     }
     Ok(())
 }
 
-/// Approximate bytes of the replies that wait for a stream.
+/// The approximate size in bytes of the replies queued for a stream.
 #[derive(Clone, Default)]
 struct ReplyBacklog(Arc<AtomicUsize>);
 
 impl ReplyBacklog {
-    /// Adds a reply. Beyond the limit that of a read becomes `Overloaded`, and is asked for again.
+    /// Accounts for a reply and returns its frame. Above the limit, a read reply is replaced with `Overloaded`, and the
+    /// peer retries.
     fn add(&self, number: u64, reply: Reply) -> Frame {
         let read = matches!(reply, Reply::Read(_));
         let mut frame = Frame::Reply(number, Box::new(reply));
@@ -142,7 +143,7 @@ impl ReplyBacklog {
         frame
     }
 
-    /// Whether there is no capacity left for the page of a read.
+    /// Returns whether the backlog has no capacity for another page.
     fn is_full(&self) -> bool {
         self.0.load(Ordering::Relaxed) + PAGE_BYTES > WAITING_BYTES_MAX
     }
@@ -152,18 +153,19 @@ impl ReplyBacklog {
     }
 }
 
-/// SEC-4: the reply to a call that a node may not make; `None`: it may. Only members ask, and who was removed still has its certificate.
+/// Returns the rejection for a call that the peer may not make, or `None` if the call is allowed (SEC-4). Membership
+/// must be checked because a removed node still has its certificate.
 fn refusal(router: &Router, (caller, has_tls): (&NodeIdentity, bool), call: &Call) -> Option<Reply> {
     let is_member = router.view().is_some_and(|view| {
         let member = caller.id.filter(|id| Some(*id) != view.me.id).and_then(|id| view.member(id));
         caller.cluster == view.me.cluster && member.is_some_and(|member| member.name == caller.name)
     });
-    // ACCESS-3
+    // ACCESS-3: policy changes require TLS.
     let sets_policy = matches!(call, Call::Members(MembersRequest { action: MembersAction::SetPolicy { .. }, .. }));
     if is_member && (has_tls || !sets_policy) {
         return None;
     }
-    // As of a node that is not ready: this one may learn of the caller in a moment.
+    // Reply as if not ready, because this node may be about to learn that the caller is a member.
     Some(match call {
         Call::Clock => return None,
         Call::Propose { .. } | Call::ProposeSoon { .. } | Call::Command(_) => {
@@ -172,18 +174,18 @@ fn refusal(router: &Router, (caller, has_tls): (&NodeIdentity, bool), call: &Cal
         Call::Read(_) => Reply::Read(Err(ConsensusError::NotReady)),
         Call::ReadIndex { .. } => Reply::Index(Err(ConsensusError::NotReady)),
         Call::Inquire { .. } => Reply::Answer(Err(ConsensusError::NotReady)),
-        Call::Chain { .. } => Reply::Chain(Err(ChainError::NotReady("it does not take this node for a member".into()))),
+        Call::Chain { .. } => Reply::Chain(Err(ChainError::NotReady("the remote node does not recognise this node as a member".into()))),
         Call::Chains(_) => Reply::Chains(Vec::new()),
         Call::Transfer { .. } | Call::Drain(_) => Reply::Transferred(Err(ConsensusError::NotReady)),
         Call::Members(_) => Reply::Members(Err(MembersError::new(
             RefusalKind::NotReady,
-            "the leader does not take this node for a member",
-            "Ask another node.",
+            "the leader does not recognise this node as a member",
+            "Send the request to another node.",
         ))),
     })
 }
 
-/// `caller`: with whether its stream has TLS.
+/// Serves forwarded calls. `caller` holds the peer's identity and whether its stream uses TLS.
 async fn serve_calls(
     router: Arc<Router>,
     connected_at: ConnectedAt,
@@ -210,12 +212,12 @@ async fn serve_calls(
         let mut large = Bytes::new();
         while let Some(frame) = source.next().await {
             let Frame::Call(number, ms, call) = frame? else {
-                return Err(io::Error::other("a stream of calls has another frame"));
+                return Err(io::Error::other("unexpected frame type on a stream of forwarded calls"));
             };
             let Some(call) = complete(*call, &mut large) else {
                 continue;
             };
-            // Reserved before the call is served, so that no more than [`CALLS_MAX`] are open.
+            // Reserve the reply slot first, so that at most [`CALLS_MAX`] calls are in flight.
             let Ok(slot) = replies.clone().reserve_owned().await else {
                 return Ok(());
             };
@@ -223,9 +225,10 @@ async fn serve_calls(
                 slot.send(backlog.add(number, refusal));
                 continue;
             }
-            // ONCE-2: calls that waited during a pause are lost with their stream, and sent again if somebody still waits.
+            // ONCE-2: calls queued during a pause are dropped with their stream. The peer resends those whose clients
+            // are still waiting.
             let Some(propose_until) = router.pauses.permit(connected_at) else {
-                return Err(io::Error::other("this node has stood still"));
+                return Err(io::Error::other("this node was paused"));
             };
             let time = Duration::from_millis(u64::from(ms));
             let propose_until = propose_until.min(Until::after(router.pauses.check(), time));
@@ -256,7 +259,7 @@ async fn serve_calls(
             };
             tokio::spawn(async move {
                 let served = serve_call(&router, &backlog, call, until);
-                // After that nobody waits for the reply.
+                // The peer stops waiting for the reply at the deadline.
                 if let Ok(reply) = timeout_at(until, served).await {
                     slot.send(backlog.add(number, reply));
                 }
@@ -271,7 +274,8 @@ async fn serve_calls(
     }
 }
 
-/// Completes a call with the `large` command before it. `None`: the call is such a command, which is kept.
+/// Reassembles a proposal whose large command was sent ahead of it. If `call` is such a command, stores it in `large`
+/// and returns `None`.
 fn complete(call: Call, large: &mut Bytes) -> Option<Call> {
     match call {
         Call::Command(command) => {
@@ -285,7 +289,7 @@ fn complete(call: Call, large: &mut Bytes) -> Option<Call> {
     }
 }
 
-/// Serves a call, unless it is a read without capacity for its answer.
+/// Serves a call, but rejects a read if there is no capacity for its reply.
 async fn serve_call(router: &Router, backlog: &ReplyBacklog, call: Call, until: Instant) -> Reply {
     if matches!(call, Call::Read(_)) && backlog.is_full() {
         return Reply::Read(Err(ConsensusError::Overloaded));
@@ -296,7 +300,7 @@ async fn serve_call(router: &Router, backlog: &ReplyBacklog, call: Call, until: 
     carry_out(router, call, until).await
 }
 
-/// What a call proposes, and until when at the latest. `Err`: it is another call.
+/// Extracts the group, command and deadline of a proposal. Any other call is returned as `Err`.
 fn proposal(call: Call, until: Until) -> Result<(GroupId, Bytes, Until), Call> {
     match call {
         Call::Propose { group, command } => Ok((group, command, until)),
@@ -307,18 +311,18 @@ fn proposal(call: Call, until: Until) -> Result<(GroupId, Bytes, Until), Call> {
     }
 }
 
-/// Carries out a call that proposes nothing.
+/// Executes a call that is not a proposal.
 async fn carry_out(router: &Router, call: Call, until: Instant) -> Reply {
     match call {
         Call::Clock => Reply::Clock(router.pauses.check()),
         Call::Command(_) | Call::Propose { .. } | Call::ProposeSoon { .. } => {
-            let why = "a command without what proposes it";
+            let why = "received a command without its proposal";
             Reply::Proposed(Err(ConsensusError::Refused(why.into())))
         }
         Call::Read(read) => Reply::Read(router.read_as_leader(read, until).await).cut_to_frame(),
         Call::ReadIndex { group } => Reply::Index(router.calls().read_index(group).await),
         Call::Inquire { inquiry, waits } => {
-            // A wait that finds nothing is answered, too, while its caller is still there.
+            // Stop waiting early, so that an empty result still reaches the caller before its deadline.
             let left = until.saturating_duration_since(Instant::now());
             Reply::Answer(router.calls().inquire(*inquiry, until - left / 5, waits).await)
         }
@@ -330,7 +334,7 @@ async fn carry_out(router: &Router, call: Call, until: Instant) -> Reply {
         }
         Call::Members(request) => Reply::Members(router.calls().members(request).await),
         Call::Drain(drains) => {
-            // It takes effect at once, and is shown by the view.
+            // The drain takes effect immediately, and the cluster view reports the result.
             let _ = router.calls().admin(AdminRequest::Drain { drains }).await;
             Reply::Drained
         }
@@ -341,7 +345,7 @@ async fn carry_out(router: &Router, call: Call, until: Instant) -> Reply {
     }
 }
 
-/// Counts the steps of a write that came from another node, and keeps them if it was among the slowest.
+/// Records the step timings of a forwarded write, and retains its trace if it is among the slowest.
 fn note_steps(metrics: &Metrics, group: GroupId, write: Option<WriteId>, began: Instant, steps: &WriteSteps) {
     metrics.record_steps(steps);
     let ended = Instant::now();
@@ -354,22 +358,23 @@ fn note_steps(metrics: &Metrics, group: GroupId, write: Option<WriteId>, began: 
     });
 }
 
-/// Checks a command that another gateway has sent. Returns which write it is.
+/// Validates a command forwarded by another gateway. Returns its ID if it is a write.
 fn check(router: &Router, group: GroupId, command: &Bytes) -> Result<Option<WriteId>, ConsensusError> {
     match decode_record(command) {
-        // Without a chain a node of an older release may be a replica, and would end on it. This node may learn of one in a moment.
+        // A group without a chain may have a replica on an older release, which would exit on a seal. The error is
+        // retryable because this node may be about to learn of the chain.
         Ok(Command::Seal) if !router.has_chain(group) => Err(ConsensusError::NotReady),
         Ok(Command::Seal) => Ok(None),
         _ if group.is_meta() => {
-            let why = "only its leader writes to the meta group";
+            let why = "only the meta group's leader may write to it";
             Err(ConsensusError::Refused(why.into()))
         }
-        // All replicas apply what is in the log: only commands that decode, and that gateways send, get there.
+        // Every replica applies the log, so admit only commands that decode and that gateways are meant to send.
         Ok(Command::Write { origin, .. } | Command::WriteBy { origin, .. } | Command::WriteAfter { origin, .. }) => {
             Ok(Some(origin.into()))
         }
         Ok(Command::OpenSession { .. } | Command::Advance { .. }) => Ok(None),
-        Ok(_) => Err(ConsensusError::Refused("no command of a gateway".into())),
+        Ok(_) => Err(ConsensusError::Refused("gateways may not send this command".into())),
         Err(error) => Err(ConsensusError::Refused(error.to_string())),
     }
 }
@@ -389,7 +394,7 @@ mod tests {
     use std::pin::pin;
     use std::task::Poll;
 
-    /// A page of a megabyte.
+    /// Returns a read reply with a 1 MiB page.
     fn page() -> Reply {
         Reply::Read(Ok(Ok(ReadResponse {
             items: vec![Item {
@@ -422,7 +427,7 @@ mod tests {
                 return kept;
             }
             kept.push(frame);
-            assert!(kept.len() < 1_000, "what waits has no bound");
+            assert!(kept.len() < 1_000, "the backlog is unbounded");
         }
     }
 

@@ -1,4 +1,4 @@
-//! Carries out the calls.
+//! Decodes and executes fast-path calls.
 
 use super::headers::{Head, Method};
 use crate::auth::Who;
@@ -9,10 +9,10 @@ use mareedb_api::{ApiError, v1};
 use prost::Message;
 use std::sync::Arc;
 
-/// Bytes before a message: whether it is compressed, and its length.
+/// The size of the gRPC message prefix, which holds the compression flag and the length.
 pub const PREFIX_BYTES: usize = 5;
 
-/// The message of an answer.
+/// The response message of a fast-path call.
 #[derive(Debug)]
 pub enum Answer {
     Put(v1::PutResponse),
@@ -38,12 +38,12 @@ impl Answer {
             Answer::Delete(answer) => answer.encode(out),
             Answer::Txn(answer) => answer.encode(out),
         };
-        encoded.expect("the buffer grows");
+        encoded.expect("the buffer grows on demand");
     }
 }
 
 impl Method {
-    /// The operation as which a call is counted.
+    /// Returns the `operation` label of this method in metrics.
     pub fn operation(self) -> &'static str {
         match self {
             Method::Put => "put",
@@ -54,7 +54,7 @@ impl Method {
     }
 }
 
-/// Carries out a call whose whole body this is, and counts it.
+/// Executes a call, given its complete body, and records it in the metrics.
 pub async fn carry_out(kv: Arc<KvService>, who: Who, head: Head, mut body: Bytes) -> Result<Answer, ApiError> {
     let next_message = |body: &mut Bytes| {
         take_message(body, kv.router.body_bytes_max()).map_err(|error| match error {
@@ -84,7 +84,7 @@ pub async fn carry_out(kv: Arc<KvService>, who: Who, head: Head, mut body: Bytes
     }
 }
 
-/// Why a body has no message.
+/// The reason why no message could be read from a request body.
 #[derive(Debug)]
 enum Unreadable {
     TooLarge,
@@ -97,7 +97,7 @@ impl From<ApiError> for Unreadable {
     }
 }
 
-/// Takes the first message off a body. It has `max` bytes at most.
+/// Removes and returns the first message of `body`, which must not exceed `max` bytes.
 fn take_message(body: &mut Bytes, max: usize) -> Result<Bytes, Unreadable> {
     if body.is_empty() {
         return Err(ApiError::bad_request("Missing request message.").into());
@@ -108,11 +108,11 @@ fn take_message(body: &mut Bytes, max: usize) -> Result<Bytes, Unreadable> {
     match body.get_u8() {
         0 => {}
         1 => {
-            return Err(ApiError::bad_request("the message is compressed, and grpc-encoding does not say how").into());
+            return Err(ApiError::bad_request("the message is compressed, but the grpc-encoding header specifies no compression").into());
         }
         other => {
             return Err(ApiError::bad_request(format!(
-                "a message begins with {other}: 0 or 1 say whether it is compressed"
+                "invalid compression flag {other} in the message prefix: expected 0 or 1"
             ))
             .into());
         }
@@ -127,9 +127,9 @@ fn take_message(body: &mut Bytes, max: usize) -> Result<Bytes, Unreadable> {
     Ok(body.split_to(len))
 }
 
-/// BODY-1: nothing was done.
+/// Returns the error for a truncated body. Such a request is never executed (BODY-1).
 fn cut_short() -> ApiError {
-    ApiError::bad_request("the request's body broke off, nothing was done: its end is missing")
+    ApiError::bad_request("the request was not executed because its body is incomplete: the message is truncated")
         .with_remedy("Send the whole request again.")
 }
 
@@ -149,10 +149,10 @@ mod tests {
         assert_eq!(body(b"\0\0\0\0\0").unwrap(), "");
         for (bytes, why) in [
             (&b""[..], "Missing"),
-            (b"\0\0", "broke off"),
-            (b"\0\0\0\0\x02a", "broke off"),
+            (b"\0\0", "body is incomplete"),
+            (b"\0\0\0\0\x02a", "body is incomplete"),
             (b"\x01\0\0\0\x01a", "compressed"),
-            (b"\x07\0\0\0\x01a", "begins with 7"),
+            (b"\x07\0\0\0\x01a", "compression flag 7"),
             (b"\0\xff\0\0\0a", "too large"),
         ] {
             let error = body(bytes).unwrap_err();

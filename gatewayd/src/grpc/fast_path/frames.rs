@@ -1,10 +1,10 @@
-//! Frames of HTTP/2 (RFC 9113).
+//! HTTP/2 framing (RFC 9113).
 
 use bytes::{Buf, BufMut, BytesMut};
 
-/// Bytes of a frame's header.
+/// The size of a frame header.
 pub const HEADER_BYTES: usize = 9;
-/// The largest payload: the default of SETTINGS_MAX_FRAME_SIZE, which neither side raises here.
+/// The maximum payload size. This is the default SETTINGS_MAX_FRAME_SIZE, which neither side raises here.
 pub const PAYLOAD_BYTES_MAX: usize = 16 << 10;
 
 pub mod kind {
@@ -17,20 +17,20 @@ pub mod kind {
     pub const CONTINUATION: u8 = 9;
 }
 pub mod flag {
-    /// In DATA and HEADERS.
+    /// Valid on DATA and HEADERS frames.
     pub const END_STREAM: u8 = 1;
-    /// In SETTINGS.
+    /// Valid on SETTINGS frames.
     pub const ACK: u8 = 1;
     pub const END_HEADERS: u8 = 4;
     pub const PADDED: u8 = 8;
     pub const PRIORITY: u8 = 32;
 }
-/// Ids of settings.
+/// Setting identifiers.
 pub mod setting {
     pub const HEADER_TABLE_SIZE: u16 = 1;
     pub const INITIAL_WINDOW_SIZE: u16 = 4;
 }
-/// Codes of RST_STREAM and GOAWAY.
+/// Error codes for RST_STREAM and GOAWAY.
 pub mod code {
     pub const NO_ERROR: u32 = 0;
     pub const REFUSED_STREAM: u32 = 7;
@@ -43,17 +43,17 @@ pub struct Header {
     pub len: usize,
     pub kind: u8,
     pub flags: u8,
-    /// 0: the connection.
+    /// The stream ID, or 0 for the connection itself.
     pub stream: u32,
 }
 
 impl Header {
-    /// The header of the next frame; `None`: it has not come as a whole.
+    /// Parses the frame header at the start of `bytes`. Returns `None` if it is incomplete.
     pub fn of(mut bytes: &[u8]) -> Option<Header> {
         if bytes.len() < HEADER_BYTES {
             return None;
         }
-        let len = usize::try_from(bytes.get_uint(3)).expect("three bytes");
+        let len = usize::try_from(bytes.get_uint(3)).expect("the length has 24 bits");
         Some(Header { len, kind: bytes.get_u8(), flags: bytes.get_u8(), stream: bytes.get_u32() & (u32::MAX >> 1) })
     }
 
@@ -81,13 +81,14 @@ pub fn put_number(out: &mut BytesMut, kind: u8, stream: u32, number: u32) {
     put(out, kind, 0, stream, &number.to_be_bytes());
 }
 
-/// The block of headers in HEADERS, behind padding's length and priority; padding is left at its end.
+/// Returns the header block of a HEADERS frame, skipping the pad length and priority fields. Trailing padding is not
+/// removed.
 pub fn block(header: Header, payload: &[u8]) -> &[u8] {
     let at = usize::from(header.has(flag::PADDED)) + 5 * usize::from(header.has(flag::PRIORITY));
     payload.get(at..).unwrap_or_default()
 }
 
-/// The payload of DATA without its padding; `None`: that is longer than the frame.
+/// Strips the padding from a DATA payload. Returns `None` if the padding is longer than the frame.
 pub fn without_padding(header: Header, mut payload: BytesMut) -> Option<BytesMut> {
     if header.has(flag::PADDED) {
         if payload.is_empty() {
@@ -99,16 +100,17 @@ pub fn without_padding(header: Header, mut payload: BytesMut) -> Option<BytesMut
     Some(payload)
 }
 
-/// Bytes of a frame that count for the windows.
+/// Returns the number of bytes in a frame that count towards flow control.
 pub fn data_bytes(frame: &[u8]) -> i64 {
-    let header = Header::of(frame).expect("it is whole");
+    let header = Header::of(frame).expect("the frame is complete");
     match header.kind {
-        kind::DATA => i64::try_from(header.len).expect("three bytes"),
+        kind::DATA => i64::try_from(header.len).expect("the length has 24 bits"),
         _ => 0,
     }
 }
 
-/// Bytes up to the end of the next frame. Headers in several frames are one: nothing may come between them.
+/// Returns the length of the next frame, or `None` if it is incomplete. A HEADERS frame and its CONTINUATION frames
+/// count as one, because no other frame may come between them.
 pub fn whole_frames(bytes: &[u8]) -> Option<usize> {
     let mut header = Header::of(bytes)?;
     let mut end = HEADER_BYTES + header.len;

@@ -1,27 +1,28 @@
-//! Recognises the headers of unary calls for keys (HPACK, RFC 7541), without a table of its own.
+//! Recognises the headers of unary key-value calls (HPACK, RFC 7541) without a dynamic table.
 //!
-//! hyper keeps the connection's dynamic table. A block is recognised only if it neither needs that table nor changes it, so that hyper need
-//! not see it. Clients write such blocks once they know that the server has no table; until then, and for whatever is unusual, hyper does.
+//! hyper owns the connection's dynamic table. A block is recognised only if it neither references nor modifies that
+//! table, so that hyper does not need to see it. Clients send such blocks once they learn that the server's table size
+//! is 0. hyper handles earlier requests and anything unusual.
 
 use super::huffman;
 use crate::auth::Credential;
 use bytes::{BufMut, BytesMut};
 use std::sync::Arc;
 
-/// Blocks that are remembered: a client has one for each method.
+/// The maximum number of cached header blocks. A client typically sends one distinct block per method.
 const KNOWN_MAX: usize = 8;
-/// The longest block that is looked into.
+/// The maximum size of a header block that the fast path parses.
 const BLOCK_BYTES_MAX: usize = 1 << 10;
-/// The longest name that is looked into.
+/// The maximum length of a header name that the fast path decodes.
 const NAME_BYTES_MAX: usize = 64;
-/// The longest header with a token.
+/// The maximum length of an `authorization` value on the fast path.
 const TOKEN_BYTES_MAX: usize = 128;
-/// Entries of the static table.
+/// The number of entries in the HPACK static table.
 const STATIC_MAX: usize = 61;
-/// An update of the table's size to 0.
+/// The HPACK instruction that sets the dynamic table size to 0.
 const NO_TABLE: u8 = 0x20;
 
-/// A method that is served here.
+/// A gRPC method that the fast path serves.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Method {
     /// Writes a key.
@@ -30,33 +31,34 @@ pub enum Method {
     Get,
     /// Deletes a key.
     Delete,
-    /// Carries out a transaction.
+    /// Executes a transaction.
     Txn,
 }
 
 /// The headers of a call.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Head {
-    /// What is called.
+    /// The method being called.
     pub method: Method,
     /// The client's deadline (`grpc-timeout`).
     pub timeout_ms: Option<u64>,
-    /// Its token. Other credentials are for hyper: blocks are remembered here, and a password is not to be.
+    /// The bearer token. Calls with other credentials go to hyper, because the fast path caches header blocks and must
+    /// not retain passwords.
     pub token: Option<Arc<Credential>>,
 }
 
-/// What is known of a connection's headers.
+/// The header decoding state of one connection.
 #[derive(Debug, Default)]
 pub struct Headers {
-    /// The client has emptied its table, so that nothing can be added to it.
+    /// Whether the client has set its table size to 0, so that no entries can be added.
     has_no_table: bool,
     known: Vec<(Vec<u8>, Head)>,
-    /// Which of them is replaced next.
+    /// The index of the cache entry to evict next.
     next: usize,
 }
 
 impl Headers {
-    /// The call that a whole block of headers begins. `None`: it is for hyper.
+    /// Parses a complete header block. Returns `None` if the call must go to hyper.
     pub fn recognise(&mut self, block: &[u8]) -> Option<Head> {
         if let Some((_, head)) = self.known.iter().find(|(known, _)| known == block) {
             return Some(head.clone());
@@ -76,7 +78,7 @@ impl Headers {
         Some(head)
     }
 
-    /// hyper gets a block that begins with this byte.
+    /// Records that a block starting with the byte `first` was forwarded to hyper.
     pub fn pass(&mut self, first: u8) {
         if first & 0xe0 == 0x20 {
             self.has_no_table = false;
@@ -84,7 +86,7 @@ impl Headers {
         }
     }
 
-    /// Whether a block neither needs the table nor changes it.
+    /// Returns whether a block neither references nor modifies the dynamic table.
     pub fn is_plain(&self, block: &[u8]) -> bool {
         let mut rest = Reader(block);
         while !rest.0.is_empty() {
@@ -95,7 +97,7 @@ impl Headers {
         true
     }
 
-    /// The next field of a block. `None`: it needs the table or changes it, or is none.
+    /// Reads the next field of a block. Returns `None` if the field is malformed or involves the dynamic table.
     fn next_field<'a>(&self, rest: &mut Reader<'a>) -> Option<Field<'a>> {
         let prefix = match rest.0.first()? {
             0x80.. => {
@@ -115,7 +117,7 @@ impl Headers {
         Some(Field::Literal(name, rest.text()?))
     }
 
-    /// Whatever is not plainly well-formed is left to hyper, which knows all rules of RFC 9113.
+    /// Parses a block that is clearly well-formed. Anything else is left to hyper, which enforces all of RFC 9113.
     fn parse(&self, block: &[u8]) -> Option<Head> {
         if block.len() > BLOCK_BYTES_MAX {
             return None;
@@ -158,14 +160,14 @@ impl Headers {
     }
 }
 
-/// A field of a block.
+/// A field in a header block.
 enum Field<'a> {
     /// An entry of the static table.
     Indexed(usize),
     Literal(Name, Text<'a>),
 }
 
-/// What a header is about.
+/// The classification of a header name.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Name {
     Method,
@@ -177,9 +179,9 @@ enum Name {
     Timeout,
     Authorization,
     Encoding,
-    /// hyper knows what to do with it.
+    /// A header that hyper must handle.
     Unusual,
-    /// It does not matter to these calls.
+    /// A header that does not affect fast-path calls.
     Other,
 }
 
@@ -203,7 +205,7 @@ impl Name {
         }
     }
 
-    /// The name of an entry of the static table.
+    /// Classifies the name of a static table entry.
     fn indexed(index: usize) -> Name {
         match index {
             1 => Name::Authority,
@@ -233,17 +235,17 @@ fn method_of(path: &[u8]) -> Option<Method> {
     }
 }
 
-/// The rest of a block.
+/// A cursor over the unread part of a header block.
 struct Reader<'a>(&'a [u8]);
 
-/// A string as it was sent.
+/// An HPACK string literal in its wire encoding.
 struct Text<'a> {
     bytes: &'a [u8],
     is_huffman: bool,
 }
 
 impl Text<'_> {
-    /// `None`: its code is invalid, or it is longer than `bytes_max`.
+    /// Decodes the string. Returns `None` if its Huffman code is invalid or it exceeds `bytes_max`.
     fn decode(&self, bytes_max: usize) -> Option<Vec<u8>> {
         if self.is_huffman {
             huffman::decode(self.bytes, bytes_max)
@@ -254,7 +256,7 @@ impl Text<'_> {
 }
 
 impl<'a> Reader<'a> {
-    /// A number that begins in the last `prefix` bits of the next byte. `None`: it is cut short, or large.
+    /// Reads an HPACK integer with a `prefix`-bit prefix. Returns `None` if it is truncated or longer than three bytes.
     fn number(&mut self, prefix: u8) -> Option<usize> {
         let mask = (1 << prefix) - 1;
         let (first, mut rest) = self.0.split_first()?;
@@ -284,7 +286,7 @@ impl<'a> Reader<'a> {
     }
 }
 
-/// Appends a number that begins in the last `prefix` bits of a byte, whose other bits are `first`.
+/// Appends an HPACK integer with a `prefix`-bit prefix. `first` supplies the other bits of the first byte.
 pub fn put_number(block: &mut BytesMut, first: u8, prefix: u8, mut number: usize) {
     let mask = (1u8 << prefix) - 1;
     match u8::try_from(number) {
@@ -293,15 +295,15 @@ pub fn put_number(block: &mut BytesMut, first: u8, prefix: u8, mut number: usize
             block.put_u8(first | mask);
             number -= usize::from(mask);
             while number >= 128 {
-                block.put_u8(0x80 | u8::try_from(number % 128).expect("seven bits"));
+                block.put_u8(0x80 | u8::try_from(number % 128).expect("the value fits in seven bits"));
                 number /= 128;
             }
-            block.put_u8(u8::try_from(number).expect("seven bits"));
+            block.put_u8(u8::try_from(number).expect("the value fits in seven bits"));
         }
     }
 }
 
-/// Appends a header field to a block, without a reference to a table.
+/// Appends a literal header field without indexing.
 pub fn put_field(block: &mut BytesMut, name: &[u8], value: &[u8]) {
     block.put_u8(0);
     for text in [name, value] {
@@ -360,11 +362,11 @@ mod tests {
         for (block, expected) in cases {
             let mut headers = Headers::default();
             assert_eq!(headers.recognise(&block), expected, "{}", block.escape_ascii());
-            assert_eq!(headers.recognise(&block), expected, "when it is known");
+            assert_eq!(headers.recognise(&block), expected, "cached result");
         }
     }
 
-    /// A block that would change hyper's table has to reach it.
+    /// A block that would modify the dynamic table must be forwarded to hyper.
     #[test]
     fn blocks_that_change_the_table_are_recognised_only_without_one() {
         let mut adds = block("/mareedb.v1.Kv/Put", &[]);
@@ -372,15 +374,15 @@ mod tests {
         let mut headers = Headers::default();
         assert_eq!(headers.recognise(&adds), None);
         let with_update = |update: &[u8]| [update, &adds].concat();
-        assert_eq!(headers.recognise(&with_update(&[NO_TABLE])), None, "hyper has to know");
+        assert_eq!(headers.recognise(&with_update(&[NO_TABLE])), None, "hyper must see the size update");
         assert_eq!(headers.recognise(&adds), head(Method::Put, None));
         assert_eq!(headers.recognise(&with_update(&[NO_TABLE, 0x3f, 0x01])), None);
-        assert_eq!(headers.recognise(&adds), None, "there is one again");
+        assert_eq!(headers.recognise(&adds), None, "the table is enabled again");
     }
 
     #[test]
     fn huffman_codes_are_read() {
-        // As nghttp2 writes `:path: /mareedb.v1.Kv/Get` and `content-type: application/grpc`.
+        // This is how nghttp2 encodes `:path: /mareedb.v1.Kv/Get` and `content-type: application/grpc`.
         let text = |code: &[u8]| [&[0x80 | u8::try_from(code.len()).unwrap()], code].concat();
         let path = b"/mareedb.v1.Kv/Get";
         let block = [

@@ -1,8 +1,8 @@
 //! The Huffman code of HPACK (RFC 7541, appendix B).
 //!
-//! The code is canonical: codes of one length are consecutive in the order of their symbols. So the lengths say all.
+//! The code is canonical: codes of equal length are consecutive in symbol order, so the lengths define it fully.
 
-/// Bits of each byte's code, and of the end of a string, which none contains.
+/// The code length in bits of each byte value and of the EOS symbol, which must not appear in a string.
 #[rustfmt::skip]
 const BITS: [u8; 257] = [
     13, 23, 28, 28, 28, 28, 28, 28, 28, 24, 30, 28, 28, 30, 28, 28, 28, 28, 28, 28, 28, 28, 30, 28, 28, 28, 28, 28, 28, 28, 28, 28,
@@ -18,9 +18,9 @@ const BITS: [u8; 257] = [
 const BITS_MAX: usize = 30;
 const END: u16 = 256;
 
-/// Symbols by code: those of each length from its first code on.
+/// The decoding table, with the symbols sorted by code length and then by code.
 struct Codes {
-    /// For each length: its first code, how many there are, and where their symbols begin.
+    /// For each code length, the first code, the number of codes and their offset in `symbols`.
     lengths: [(u32, u32, usize); BITS_MAX + 1],
     symbols: [u16; 257],
 }
@@ -48,7 +48,7 @@ const fn codes() -> Codes {
     codes
 }
 
-/// Decodes a string; `None`: it is no string, or longer than `max` bytes.
+/// Decodes a string. Returns `None` if the encoding is invalid or the result exceeds `max` bytes.
 pub fn decode(bytes: &[u8], max: usize) -> Option<Vec<u8>> {
     let mut out = Vec::with_capacity(max.min(bytes.len() * 8 / 5));
     let (mut code, mut bits) = (0u32, 0);
@@ -63,10 +63,10 @@ pub fn decode(bytes: &[u8], max: usize) -> Option<Vec<u8>> {
         if symbol == END || out.len() == max {
             return None;
         }
-        out.push(u8::try_from(symbol).expect("not the end"));
+        out.push(u8::try_from(symbol).expect("the symbol is not EOS"));
         (code, bits) = (0, 0);
     }
-    // Less than a byte of ones follows.
+    // The padding must be all ones and shorter than a byte.
     (bits < 8 && code == (1 << bits) - 1).then_some(out)
 }
 
@@ -111,12 +111,12 @@ mod tests {
             assert_eq!(decode(code, text.len() - 1), None);
         }
         assert_eq!(decode(b"", 0), Some(Vec::new()));
-        assert_eq!(decode(b"\xff\xff\xff\xff", 100), None, "the end of a string");
-        assert_eq!(decode(b"\x00", 100), None, "padding has to be ones");
+        assert_eq!(decode(b"\xff\xff\xff\xff", 100), None, "EOS is invalid in a string");
+        assert_eq!(decode(b"\x00", 100), None, "padding must be all ones");
     }
 
     proptest! {
-        /// Another implementation agrees on every string.
+        /// Compares the decoder with an independent implementation.
         #[test]
         fn any_bytes_mean_what_they_mean_elsewhere(bytes in prop::collection::vec(any::<u8>(), 0..60)) {
             let other = loona_hpack::huffman::HuffmanDecoder::new().decode(&bytes).ok();

@@ -1,10 +1,10 @@
-//! Serves the unary calls for keys over gRPC with next to nothing between socket and request.
+//! A low-overhead path for unary key-value calls over gRPC.
 //!
-//! hyper, tower and tonic take longer for such a call than all else together. So a task of its own reads and writes the socket, takes these
-//! calls out of the connection ([`connection`]), and has hyper serve everything else over a pipe, as if that was the client. All rules of the
-//! [gate](crate::server::middleware) hold here, too.
+//! For such a call, hyper, tower and tonic take longer than all other work combined. A dedicated task therefore owns
+//! the socket, intercepts these calls ([`connection`]) and proxies everything else to hyper over an in-memory pipe. All
+//! rules of the [middleware](crate::server::middleware) apply here too.
 //!
-//! Non-goals: calls that stream, messages that are compressed, REST.
+//! The fast path does not handle streaming calls, compressed messages or REST.
 
 mod calls;
 pub mod connection;
@@ -40,19 +40,20 @@ use tokio::io::{AsyncRead, AsyncWrite, DuplexStream, ReadBuf};
 use tokio::time::{Instant, Sleep, sleep};
 use tokio_util::io::poll_read_buf;
 
-/// Bytes that are read at once, unless there was more the last time.
+/// The initial read size, which grows whenever a read fills the buffer.
 const READ_BYTES: usize = 4 << 10;
-/// Bytes that are read at once from a client that sends much.
+/// The maximum read size.
 const READ_BYTES_MAX: usize = 64 << 10;
-/// Calls that may come together with their cancellation, beyond those that are answered. They take no place among those in flight, and
-/// cost work. After a stall of the network all calls that have passed their deadline meanwhile come like that.
+/// The limit on rapid resets (calls that arrive together with their cancellation) in excess of completed calls. They
+/// cost work but do not count as in flight. The limit is high because, after a network stall, every call whose deadline
+/// has expired arrives this way.
 const CANCELLED_AT_ONCE_MAX: usize = if cfg!(test) { 1000 } else { 100_000 };
-/// After this long without such a call they are counted anew.
+/// The rapid reset count restarts after this long without a rapid reset.
 const CANCELLED_MEMORY: Duration = Duration::from_secs(10);
-/// Parts of a client's time after which it is looked whether it is over.
+/// The number of timeout checks per timeout period.
 const CHECKS: u32 = 16;
 
-/// A call whose message has not come as a whole.
+/// A call whose request body is still arriving.
 struct Incoming {
     head: Head,
     capacity: Arc<RequestCapacity>,
@@ -61,7 +62,7 @@ struct Incoming {
     _open: Option<OpenRequest>,
 }
 
-/// The headers of the answer when all slots are taken: refusing must take little.
+/// The header block of the response when all slots are in use. It is cached because rejections must be cheap.
 static OVERLOADED: OnceLock<Bytes> = OnceLock::new();
 
 type Outcome = (u32, Result<Result<Answer, ApiError>, Aborted>);
@@ -71,33 +72,34 @@ pub struct ClientSocket {
     kv: Arc<KvService>,
     client: Arc<Client>,
     socket: Socket,
-    /// hyper is at the other end; `None`: it has closed the connection.
+    /// The pipe to hyper, or `None` once hyper has closed the connection.
     hyper: Option<DuplexStream>,
     connection: Connection,
     answers: ClientAnswers,
     incoming: BTreeMap<u32, Incoming>,
     running: FuturesUnordered<Pin<Box<dyn Future<Output = Outcome> + Send>>>,
     aborts: BTreeMap<u32, AbortHandle>,
-    /// Capacity of answers of which a part waits for the client's window.
+    /// The capacity held by responses that are blocked by flow control.
     waiting: BTreeMap<u32, AnswerCapacity>,
-    /// Capacity of the others, each until so many bytes are written.
+    /// The capacity held by fully buffered responses, each with the value of `written` at which it is released.
     unwritten: VecDeque<(u64, AnswerCapacity)>,
-    /// Bytes that were written so far.
+    /// The total number of bytes written to the socket.
     written: u64,
-    /// Calls that came together with their cancellation, less those that were answered since.
+    /// The number of calls that arrived together with their cancellation, minus the calls completed since.
     cancelled_at_once: usize,
     last_cancelled: Instant,
-    /// When the client read something last, or there was nothing to read.
+    /// The last time that the client read data or had nothing to read.
     progress: Instant,
-    /// How long a client may take for a body, and to read an answer.
+    /// The time limit for the client to send a request body or to read a response.
     limit: Duration,
     timer: Option<Pin<Box<Sleep>>>,
-    /// Bytes to read at once.
+    /// The current read size.
     read_bytes: usize,
 }
 
 impl ClientSocket {
-    /// Serves `socket`, whose preface was read, and leaves to hyper, at the other end of the pipe, what is not served here.
+    /// Wraps `socket`, whose HTTP/2 preface has already been read. Traffic that the fast path does not serve goes
+    /// through the `hyper` pipe.
     pub fn new(
         kv: Arc<KvService>,
         client: Arc<Client>,
@@ -128,10 +130,10 @@ impl ClientSocket {
         }
     }
 
-    /// Serves until the client has gone, or hyper has closed the connection and all calls are answered.
+    /// Runs until the client disconnects, or until hyper has closed the connection and all calls have completed.
     ///
     /// # Errors
-    /// The connection is lost, the client breaks the protocol, or does not read.
+    /// Returns an error if the connection is lost, or if the client violates the protocol or stops reading.
     pub async fn run(mut self) -> io::Result<()> {
         poll_fn(|context| self.poll(context)).await
     }
@@ -171,7 +173,7 @@ impl ClientSocket {
     fn poll_read(&mut self, context: &mut Context<'_>) -> io::Result<Poll<usize>> {
         let connection = &mut self.connection;
         if connection.out.len() > WAITING_MAX || connection.to_hyper.len() > WAITING_MAX {
-            // Once that is written, or read by hyper, this is asked again.
+            // Apply backpressure. This is polled again once the client or hyper has drained the buffer.
             return Ok(Poll::Pending);
         }
         let (socket, buffer) = (Pin::new(&mut self.socket), &mut connection.from_client);
@@ -183,7 +185,7 @@ impl ClientSocket {
         };
         let Poll::Ready(bytes) = read? else {
             if buffer.is_empty() {
-                // An idle connection takes no memory.
+                // Free the buffer while the connection is idle.
                 *buffer = BytesMut::new();
                 self.read_bytes = READ_BYTES;
             }
@@ -195,7 +197,7 @@ impl ClientSocket {
         Ok(Poll::Ready(bytes))
     }
 
-    /// Writes as much as the socket takes. Returns whether it took anything.
+    /// Writes as much as the socket accepts. Returns whether anything was written.
     fn poll_write(&mut self, context: &mut Context<'_>) -> io::Result<bool> {
         let mut has_moved = false;
         while !self.connection.out.is_empty() {
@@ -213,7 +215,7 @@ impl ClientSocket {
                 self.connection.send_waiting();
             }
         }
-        // TLS may have kept some of it.
+        // The TLS layer may have buffered some data.
         let _ = Pin::new(&mut self.socket).poll_flush(context)?;
         if has_moved {
             self.release_written();
@@ -221,7 +223,7 @@ impl ClientSocket {
         Ok(has_moved)
     }
 
-    /// Releases the capacity of answers that are written.
+    /// Releases the capacity of responses that have been fully written.
     fn release_written(&mut self) {
         if !self.waiting.is_empty() {
             let (connection, end) = (&self.connection, self.queued());
@@ -233,27 +235,27 @@ impl ClientSocket {
         }
     }
 
-    /// Bytes that were written, and those that are about to be.
+    /// Returns the total number of bytes written or buffered for writing.
     fn queued(&self) -> u64 {
         self.written + self.connection.out.len() as u64
     }
 
-    /// Exchanges bytes with hyper. Returns whether there were any.
+    /// Exchanges bytes with hyper. Returns whether any progress was made.
     fn poll_hyper(&mut self, context: &mut Context<'_>) -> io::Result<bool> {
         let mut has_moved = false;
         let connection = &mut self.connection;
         let Some(hyper) = &mut self.hyper else {
-            // Only the calls that are left still matter.
+            // hyper has closed the connection, so only the remaining calls matter.
             connection.pass_on();
             if frames::whole_frames(&connection.from_hyper).is_none() {
-                // It ended in the middle of a frame.
+                // hyper stopped in the middle of a frame.
                 connection.from_hyper.clear();
             }
             let was_full = !connection.to_hyper.is_empty();
             connection.to_hyper.clear();
             return Ok(was_full);
         };
-        // Also what came before: it may have waited for room behind large answers.
+        // Forward earlier output first. Large responses may have left no buffer space for it.
         connection.pass_on();
         while !connection.to_hyper.is_empty() {
             match Pin::new(&mut *hyper).poll_write(context, &connection.to_hyper) {
@@ -261,7 +263,7 @@ impl ClientSocket {
                     connection.to_hyper.advance(bytes);
                     has_moved = true;
                 }
-                // It is closing the connection, and reads no more.
+                // hyper is closing the connection and has stopped reading.
                 Poll::Ready(_) => connection.to_hyper.clear(),
                 Poll::Pending => break,
             }
@@ -285,7 +287,7 @@ impl ClientSocket {
         Ok(has_moved)
     }
 
-    /// Looks into what the client has sent. Returns whether there was anything.
+    /// Processes buffered client input. Returns whether it produced any events.
     fn take_events(&mut self) -> io::Result<bool> {
         let mut has_moved = false;
         let mut first = None;
@@ -304,7 +306,7 @@ impl ClientSocket {
                         self.cancelled_at_once = if is_recent { self.cancelled_at_once + 1 } else { 1 };
                     }
                     if self.cancelled_at_once > CANCELLED_AT_ONCE_MAX {
-                        return Err(io::Error::other("the client only begins calls and cancels them"));
+                        return Err(io::Error::other("the client cancelled too many calls immediately after starting them"));
                     }
                     self.incoming.remove(&stream);
                     self.waiting.remove(&stream);
@@ -322,7 +324,7 @@ impl ClientSocket {
         event.map_err(|Violation(what)| io::Error::other(what))
     }
 
-    /// A call begins: it is refused before its message is read if there is no place for it.
+    /// Admits a new call, or rejects it before reading its body if there is no capacity.
     fn begin(&mut self, stream: u32, head: Head) {
         self.client.count_if_plain(&self.kv.router.peers().tls.plain);
         if self.kv.router.admission.is_full() {
@@ -358,7 +360,7 @@ impl ClientSocket {
         }
     }
 
-    /// Answers a call that was not carried out, and counts it.
+    /// Rejects a call without executing it, and records it in the metrics.
     fn refuse(&mut self, stream: u32, head: &Head, error: &ApiError) {
         let (what, code) = (head.method.operation(), error.code.as_str());
         self.kv.router.metrics.count_request(what, code, Duration::ZERO);
@@ -386,7 +388,7 @@ impl ClientSocket {
         if is_end && incoming.body.is_empty() {
             incoming.body = bytes;
         } else {
-            // Copied: the buffer that it came in may be much larger, and its end may take long.
+            // Copy the chunk, so that a slow request does not pin a much larger receive buffer.
             incoming.body.extend_from_slice(&bytes);
         }
         if !is_end {
@@ -430,11 +432,11 @@ impl ClientSocket {
         }
     }
 
-    /// Ends calls whose message does not come, and answers that nobody reads. Ready: there was one.
+    /// Times out incomplete requests and unread responses. Returns `Ready` after each periodic check.
     fn poll_late(&mut self, context: &mut Context<'_>) -> io::Result<Poll<()>> {
         let now = Instant::now();
         let unwritten_since = (!self.connection.out.is_empty()).then_some(self.progress);
-        // A client may read, and still open no window for hyper's data.
+        // A client may read from the socket without ever opening the window for hyper's data.
         let held_since = self.connection.held_since();
         let unread_since = unwritten_since.into_iter().chain(held_since).min();
         let has_unread = unread_since.is_some() || self.connection.waiting().next().is_some();
@@ -452,12 +454,12 @@ impl ClientSocket {
         }
         self.timer = None;
         if unread_since.is_some_and(|since| now >= since + self.limit) {
-            return Err(io::Error::other("the client does not read what it has asked for"));
+            return Err(io::Error::other("the client is not reading its responses"));
         }
         let late = |(stream, since)| (now >= responses::late_at(since, self.progress, self.limit)).then_some(stream);
         let unread: Vec<u32> = self.connection.waiting().filter_map(late).collect();
         for stream in unread {
-            tracing::debug!("a stream is reset whose client does not read");
+            tracing::debug!("resetting a stream because the client is not reading it");
             self.waiting.remove(&stream);
             self.connection.reset(stream);
         }
@@ -472,7 +474,7 @@ impl ClientSocket {
     }
 }
 
-/// Reads up to [`READ_BYTES`] to the end of a buffer, which takes no memory for what does not come.
+/// Appends up to [`READ_BYTES`] to `buffer`, allocating only for the bytes that actually arrive.
 fn poll_read_few(
     source: Pin<&mut impl AsyncRead>,
     context: &mut Context<'_>,
@@ -485,10 +487,10 @@ fn poll_read_few(
     Poll::Ready(Ok(bytes.filled().len()))
 }
 
-/// An error as a block of headers that ends a stream, without references to a table.
+/// Encodes an error as a trailers-only header block that does not use the dynamic table.
 fn error_headers(error: &ApiError) -> BytesMut {
     let mut headers = HeaderMap::new();
-    // Its text is encoded for a header.
+    // This cannot fail, because the message is percent-encoded.
     let _ = error.to_status().add_header(&mut headers);
     let mut block = BytesMut::from(&b"\x88"[..]);
     headers::put_field(&mut block, b"content-type", b"application/grpc");

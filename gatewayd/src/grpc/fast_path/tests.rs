@@ -13,7 +13,8 @@ fn local() -> Arc<Client> {
     Arc::new(Client::local(crate::auth::Transport::Plain))
 }
 
-/// The frames of calls that are cancelled at once, each followed by one that is answered if `has_answers`.
+/// Returns the frames of immediately cancelled calls. If `has_responses` is set, each is followed by a call that
+/// completes.
 fn cancelled(calls: usize, has_answers: bool) -> BytesMut {
     let mut block = BytesMut::from(&b"\x83\x86"[..]);
     headers::put_field(&mut block, b":path", b"/mareedb.v1.Kv/Put");
@@ -27,14 +28,14 @@ fn cancelled(calls: usize, has_answers: bool) -> BytesMut {
         if has_answers {
             let stream = streams.next().unwrap();
             frames::put(&mut out, kind::HEADERS, flag::END_HEADERS, stream, &block);
-            // A put without a key: refused without a quorum.
+            // A put without a key is rejected without needing a quorum.
             frames::put(&mut out, kind::DATA, flag::END_STREAM, stream, &[0; 5]);
         }
     }
     out
 }
 
-/// How a connection ends on which a client sends `bytes` and then closes its side.
+/// Serves a client that sends `bytes` and then closes its side, and returns the connection's result.
 async fn serve(kv: Arc<KvService>, bytes: BytesMut) -> io::Result<()> {
     let listener = TcpListener::bind("127.0.0.1:0").await?;
     let client = TcpStream::connect(listener.local_addr()?).await?;
@@ -45,7 +46,7 @@ async fn serve(kv: Arc<KvService>, bytes: BytesMut) -> io::Result<()> {
     let answers = Watchdog::new(limit).answers();
     let served = ClientSocket::new(kv, local(), Box::new(socket), near, answers).run();
     let sent = async {
-        // It fails if the connection is closed before.
+        // The write fails if the server closes the connection first.
         let _ = asked.write_all(&bytes).await;
         let _ = asked.shutdown().await;
     };
@@ -56,16 +57,17 @@ async fn serve(kv: Arc<KvService>, bytes: BytesMut) -> io::Result<()> {
 #[tokio::test]
 async fn only_a_client_that_does_nothing_but_cancel_is_cut_off() {
     let node = TestNode::new(Config::default());
-    // Of calls that are read at once, only as many count as a connection may have open.
+    // Within one read, calls count only up to the connection's stream limit.
     let calls = 5 * CANCELLED_AT_ONCE_MAX;
     let error = serve(node.services.kv.clone(), cancelled(calls, false)).await;
     let error = error.unwrap_err().to_string();
-    assert!(error.contains("begins calls and cancels them"), "{error}");
+    assert!(error.contains("cancelled too many calls"), "{error}");
     let answered = serve(node.services.kv.clone(), cancelled(calls, true)).await;
     answered.unwrap();
 }
 
-/// A served socket, its client, with buffers of this size between them, and hyper's end of the pipe.
+/// Returns the server socket, the client socket and hyper's end of the pipe. The kernel buffers towards the client have
+/// `buffer` bytes.
 async fn connect(kv: Arc<KvService>, buffer: u32) -> (ClientSocket, TcpStream, DuplexStream) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let client = TcpSocket::new_v4().unwrap();
@@ -78,7 +80,7 @@ async fn connect(kv: Arc<KvService>, buffer: u32) -> (ClientSocket, TcpStream, D
     (ClientSocket::new(kv, local(), Box::new(socket), near, answers), client, hyper)
 }
 
-/// The byte budget counts no more than its bytes.
+/// The byte budget accounts only for the message's own bytes.
 #[tokio::test]
 async fn a_message_whose_end_is_missing_does_not_keep_the_buffer_that_it_came_in() {
     let node = TestNode::new(Config::default());
@@ -91,10 +93,10 @@ async fn a_message_whose_end_is_missing_does_not_keep_the_buffer_that_it_came_in
     assert!(socket.take_events().unwrap());
     assert_eq!(socket.incoming[&1].body.len(), 5);
     let received = &mut socket.connection.from_client;
-    assert!(received.try_reclaim(READ_BYTES_MAX), "it is still in use");
+    assert!(received.try_reclaim(READ_BYTES_MAX), "the receive buffer is still referenced");
 }
 
-/// A frame of hyper's with data for stream 3.
+/// Returns a DATA frame from hyper for stream 3.
 fn hypers_data() -> BytesMut {
     let mut out = BytesMut::new();
     frames::put(&mut out, kind::DATA, 0, 3, &[0; frames::PAYLOAD_BYTES_MAX]);
@@ -108,10 +110,10 @@ async fn a_connection_is_closed_when_hyper_ends_in_the_middle_of_a_frame() {
     hyper.write_all(&hypers_data()[..100]).await.unwrap();
     drop(hyper);
     let served = timeout(Duration::from_secs(10), socket.run()).await;
-    served.expect("nothing more can come").unwrap();
+    served.expect("the connection should close").unwrap();
 }
 
-/// Pings are read, so that there is always some progress.
+/// The client keeps reading pings, so the socket itself always makes progress.
 #[tokio::test]
 async fn a_client_that_opens_no_window_for_hypers_data_is_cut_off() {
     let mut config = Config::default();
@@ -131,14 +133,14 @@ async fn a_client_that_opens_no_window_for_hypers_data_is_cut_off() {
     let mut unused = sink();
     tokio::select! {
         served = timeout(Duration::from_secs(10), socket.run()) => {
-            let error = served.expect("it is given up").unwrap_err().to_string();
-            assert!(error.contains("does not read"), "{error}");
+            let error = served.expect("the connection should time out").unwrap_err().to_string();
+            assert!(error.contains("is not reading"), "{error}");
         }
-        _ = async { tokio::join!(hypers, copy(&mut client, &mut unused)) } => panic!("closed by others"),
+        _ = async { tokio::join!(hypers, copy(&mut client, &mut unused)) } => panic!("the client and hyper finished first"),
     }
 }
 
-/// While a client takes less than hyper has for it, what waits to be written never runs out.
+/// The output buffer never drains while the client reads more slowly than hyper writes.
 #[tokio::test]
 async fn a_large_answer_has_its_turn_beside_a_long_stream_of_hypers() {
     let node = TestNode::new(Config::default());
@@ -175,13 +177,13 @@ async fn a_large_answer_has_its_turn_beside_a_long_stream_of_hypers() {
             } else if header.has(flag::END_STREAM) {
                 return others;
             }
-            assert!(others < 100 * LARGE, "the answer waits for ever");
+            assert!(others < 100 * LARGE, "the response is starved");
         }
     };
     let mut unused = sink();
     tokio::select! {
-        others = answered => assert!(others < 3 * LARGE, "{others} bytes went before it"),
-        _ = socket.run() => panic!("the connection ended"),
-        _ = async { tokio::join!(hypers, copy(&mut from_here, &mut unused)) } => panic!("hyper ended"),
+        others = answered => assert!(others < 3 * LARGE, "{others} bytes were sent ahead of the response"),
+        _ = socket.run() => panic!("the connection closed early"),
+        _ = async { tokio::join!(hypers, copy(&mut from_here, &mut unused)) } => panic!("the pipe to hyper closed early"),
     }
 }

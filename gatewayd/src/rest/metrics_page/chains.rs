@@ -1,4 +1,4 @@
-//! The metrics of TamperLock, by group. A group without a chain has no samples.
+//! Per-group TamperLock metrics. A group without a chain has no samples.
 
 use super::text::Text;
 use super::{Family, zero_or_one};
@@ -6,10 +6,10 @@ use mareedb_api::v1;
 use mareedb_api::values::Healing;
 use mareedb_ipc::wire::Revision;
 
-/// What the samples of a group are made of.
+/// The inputs for one group's samples.
 struct Shown<'a> {
     chain: &'a v1::Chain,
-    /// This node's copy.
+    /// This node's replica.
     own: Option<&'a v1::ChainCopy>,
     now_ms: u64,
 }
@@ -24,23 +24,23 @@ fn seconds(ms: u64) -> f64 {
     ms as f64 / 1000.0
 }
 
-/// `me`: the name of this node.
+/// Writes the TamperLock metrics. `me` is the name of this node.
 pub(super) fn chains(out: &mut Text, chains: &[v1::Chain], me: &str, now_ms: u64) {
     let families: [Family<Shown<'_>>; 7] = [
-        ("mareedb_tamperlock_size", "gauge", "Leaves of this node's chain.", |shown| Some(shown.chain.size as f64)),
-        ("mareedb_tamperlock_agreeing", "gauge", "Copies that are known to have the same history.", |shown| {
+        ("mareedb_tamperlock_size", "gauge", "Number of leaves in this node's chain.", |shown| Some(shown.chain.size as f64)),
+        ("mareedb_tamperlock_agreeing", "gauge", "Replicas known to have the same history.", |shown| {
             Some(shown.chain.agreeing.into())
         }),
-        ("mareedb_tamperlock_mismatch", "gauge", "1: copies that serve differ.", |shown| {
+        ("mareedb_tamperlock_mismatch", "gauge", "Whether serving replicas have diverged (1) or not (0).", |shown| {
             Some(zero_or_one(shown.chain.mismatch.is_some()))
         }),
-        ("mareedb_tamperlock_quarantined", "gauge", "1: this node's copy is in quarantine.", |shown| {
+        ("mareedb_tamperlock_quarantined", "gauge", "Whether this node's replica is quarantined (1) or not (0).", |shown| {
             Some(zero_or_one(shown.quarantine().is_some()))
         }),
         (
             "mareedb_tamperlock_needs_operator",
             "gauge",
-            "1: this node's copy stays in quarantine until an operator acts.",
+            "Whether this node's replica needs an operator to leave quarantine (1) or not (0).",
             |shown| {
                 let healing = shown.quarantine().map(|one| one.healing.as_str());
                 Some(zero_or_one(healing == Some(Healing::NeedsOperator.as_str())))
@@ -49,7 +49,7 @@ pub(super) fn chains(out: &mut Text, chains: &[v1::Chain], me: &str, now_ms: u64
         (
             "mareedb_tamperlock_seal_age_seconds",
             "gauge",
-            "Age of the last seal, or of the chain if there was none.",
+            "Age of the last seal, or of the chain if it has never been sealed.",
             |shown| {
                 let seal = shown.chain.seal.as_ref();
                 let since = seal.map_or(shown.chain.since_revision, |seal| seal.revision);
@@ -60,7 +60,7 @@ pub(super) fn chains(out: &mut Text, chains: &[v1::Chain], me: &str, now_ms: u64
         (
             "mareedb_tamperlock_last_rebuild_timestamp_seconds",
             "gauge",
-            "When this node's copy was rebuilt last, in seconds since 1970; 0: never.",
+            "Unix time of the last rebuild of this node's replica, or 0 if it was never rebuilt.",
             |shown| {
                 let rebuilt = shown.own?.last_rebuild.as_ref();
                 Some(seconds(rebuilt.map_or(0, |rebuilt| rebuilt.at_unix_ms)))

@@ -1,4 +1,4 @@
-//! `GET /metrics`, for Prometheus.
+//! Serves Prometheus metrics at `GET /metrics`.
 
 mod bft;
 mod chains;
@@ -22,21 +22,21 @@ use mareedb_ipc::{Cell, Counted, Gauge, NodeStatus};
 use std::collections::BTreeMap;
 use text::Text;
 
-/// The page: own counters, the boards of other processes, and the view.
+/// Renders the metrics from gatewayd's counters, the status pages of the other processes and the cluster view.
 pub(super) fn text(router: &Router, watches: &WatchService, boards: &Boards) -> String {
     let mut out = Text::default();
     node_info(&mut out, boards);
     requests(&mut out, &router.metrics);
     let name = "mareedb_answers_refused_total";
-    out.family(name, "counter", "Answers that found no room.");
+    out.family(name, "counter", "Responses replaced with OVERLOADED because the response buffers were full.");
     out.sample(name, &[], router.answer_bytes.refusals() as f64);
-    out.gauge("mareedb_watches", "Open watches, waits for locks included.", watches.count());
+    out.gauge("mareedb_watches", "Open watches, including lock waiters.", watches.count());
     out.gauge("mareedb_peers_connected", "Peers with a live stream.", router.peers().connected() as u64);
     let view = router.view();
     let view = view.as_deref();
     out.gauge(
         "mareedb_clock_ahead",
-        "1: this node's wall clock is ahead of a majority's by more than cluster.max_clock_offset_ms.",
+        "Whether this node's wall clock is more than cluster.max_clock_offset_ms ahead of a majority (1) or not (0).",
         u64::from(view.is_some_and(clock_ahead)),
     );
     appends(&mut out, &router.calls().appends(), view);
@@ -66,12 +66,12 @@ fn clock_ahead(view: &ClusterView) -> bool {
 fn node_info(out: &mut Text, boards: &Boards) {
     let node: Option<NodeStatus> = boards.supervisor.read(Cell::Node);
     let name = "mareedb_build_info";
-    out.family(name, "gauge", "1, with the version as a label.");
+    out.family(name, "gauge", "Always 1, with the version as a label.");
     if let Some(node) = &node {
         out.sample(name, &[("version", &node.version)], 1.0);
     }
     let name = "process_start_time_seconds";
-    out.family(name, "gauge", "Start of the node, in seconds since 1970.");
+    out.family(name, "gauge", "Start time of the node, in seconds since the Unix epoch.");
     if let Some(node) = &node {
         out.sample(name, &[], node.started_unix_ms as f64 / 1000.0);
     }
@@ -90,13 +90,13 @@ fn requests(out: &mut Text, metrics: &Metrics) {
         out.histogram(name, Some(("operation", operation)), &durations);
     }
     let name = "mareedb_hop_seconds";
-    out.family(name, "histogram", "Duration of the parts of requests.");
+    out.family(name, "histogram", "Duration of each stage of a request.");
     for (hop, durations) in metrics.hops() {
         out.histogram(name, Some(("hop", hop)), &durations);
     }
 }
 
-/// Followers by the name of their nodes.
+/// Writes the append latency of each follower, labelled by node name.
 fn appends(out: &mut Text, appends: &[(NodeId, Counted)], view: Option<&ClusterView>) {
     let name = "mareedb_peer_append_seconds";
     out.family(name, "histogram", "Duration of appends to followers.");
@@ -110,15 +110,15 @@ fn appends(out: &mut Text, appends: &[(NodeId, Counted)], view: Option<&ClusterV
 fn storage(out: &mut Text, boards: &Boards) {
     let board = |gauge| boards.storage.get(gauge);
     let gauges = [
-        ("mareedb_data_bytes", "Bytes of the state machines on disk.", Gauge::DataBytes),
-        ("mareedb_log_file_bytes", "Bytes of the files that the log takes.", Gauge::LogFileBytes),
-        ("mareedb_free_bytes", "Free bytes of the data directory's file system.", Gauge::FreeBytes),
+        ("mareedb_data_bytes", "Size of the state machines on disk.", Gauge::DataBytes),
+        ("mareedb_log_file_bytes", "Size of the log files on disk.", Gauge::LogFileBytes),
+        ("mareedb_free_bytes", "Free space on the data directory's file system.", Gauge::FreeBytes),
         ("mareedb_log_fsync_us_p50", "Median duration of recent log writes.", Gauge::FsyncUsP50),
-        ("mareedb_log_fsync_us_p99", "99th percentile of recent log writes.", Gauge::FsyncUsP99),
-        ("mareedb_disk_stalled", "1: a log write takes longer than storage.stall_limit_ms.", Gauge::DiskStalled),
+        ("mareedb_log_fsync_us_p99", "99th percentile duration of recent log writes.", Gauge::FsyncUsP99),
+        ("mareedb_disk_stalled", "Whether a log write is taking longer than storage.stall_limit_ms (1) or not (0).", Gauge::DiskStalled),
     ];
     for (name, help, gauge) in gauges {
-        // storaged reports a full disk as one free byte: 0 means not known yet, and must not alarm.
+        // storaged reports a full disk as one free byte. 0 means unknown and must not trigger an alert.
         if gauge == Gauge::FreeBytes && board(gauge) == 0 {
             out.family(name, "gauge", help);
         } else {
@@ -131,7 +131,7 @@ fn storage(out: &mut Text, boards: &Boards) {
         ("mareedb_log_written_bytes", "Bytes written to the log since the node started.", Gauge::LogBytes),
     ];
     for (old_name, help, gauge) in counters {
-        // They restart at 0 with the node, as counters may. The old names lack their suffix.
+        // These counters reset when the node restarts. They are also exported under their old names, without `_total`.
         for name in [&format!("{old_name}_total"), old_name] {
             out.family(name, "counter", help);
             out.sample(name, &[], board(gauge) as f64);
@@ -149,12 +149,12 @@ fn storage(out: &mut Text, boards: &Boards) {
     out.histogram(name, None, &counted);
 }
 
-/// A metric family: name, kind, help, and the value of each `T`, if it has one.
+/// A metric family: its name, type, help text and a function that returns the value for a `T`, if any.
 type Family<T> = (&'static str, &'static str, &'static str, fn(&T) -> Option<f64>);
 
 fn daemons(out: &mut Text, node: &v1::NodeStatusResponse) {
     let families: [Family<v1::Daemon>; 4] = [
-        ("mareedb_daemon_running", "gauge", "1: the daemon runs.", |daemon| {
+        ("mareedb_daemon_running", "gauge", "Whether the daemon is running (1) or not (0).", |daemon| {
             Some(zero_or_one(daemon.state == DaemonState::Running.as_str()))
         }),
         ("mareedb_daemon_restarts_total", "counter", "Restarts since the supervisor started.", |daemon| {
@@ -177,8 +177,8 @@ fn daemons(out: &mut Text, node: &v1::NodeStatusResponse) {
 
 fn rings(out: &mut Text, node: &v1::NodeStatusResponse) {
     let families: [Family<v1::Link>; 2] = [
-        ("mareedb_ring_used_bytes", "gauge", "Bytes in a ring.", |link| Some(link.used_bytes as f64)),
-        ("mareedb_ring_capacity_bytes", "gauge", "Bytes that a ring holds.", |link| Some(link.capacity_bytes as f64)),
+        ("mareedb_ring_used_bytes", "gauge", "Bytes queued in a ring.", |link| Some(link.used_bytes as f64)),
+        ("mareedb_ring_capacity_bytes", "gauge", "Capacity of a ring.", |link| Some(link.capacity_bytes as f64)),
     ];
     let shown = fullest(&node.links);
     for (name, kind, help, value) in families {
@@ -191,9 +191,10 @@ fn rings(out: &mut Text, node: &v1::NodeStatusResponse) {
     }
 }
 
-/// The ring that is shown for two daemons, which have one for each lane: the fullest by its size, of equally full ones the largest.
+/// Selects one ring for each pair of daemons, which have one per channel. The highest fill ratio wins, and ties go to
+/// the larger ring.
 fn fullest(links: &[v1::Link]) -> BTreeMap<(&str, &str), &v1::Link> {
-    // Compares used / capacity of two rings without dividing.
+    // Cross-multiply to compare the fill ratios without dividing.
     let fill = |of: &v1::Link, beside: &v1::Link| u128::from(of.used_bytes) * u128::from(beside.capacity_bytes);
     let mut shown: BTreeMap<(&str, &str), &v1::Link> = BTreeMap::new();
     for link in links {
@@ -206,29 +207,29 @@ fn fullest(links: &[v1::Link]) -> BTreeMap<(&str, &str), &v1::Link> {
     shown
 }
 
-/// A replica of this node, and whether it leads its group.
+/// A local replica, and whether it leads its group.
 type LocalGroup<'a> = (&'a v1::LocalReplica, bool);
 
 fn groups(out: &mut Text, node: &v1::NodeStatusResponse, view: Option<&ClusterView>) {
     let families: [Family<LocalGroup<'_>>; 5] = [
-        ("mareedb_raft_term", "gauge", "Term of the group.", |(group, _)| Some(group.term as f64)),
-        ("mareedb_raft_leader", "gauge", "1: this node leads the group, and a quorum follows.", |(_, leads)| {
+        ("mareedb_raft_term", "gauge", "Current Raft term of the group.", |(group, _)| Some(group.term as f64)),
+        ("mareedb_raft_leader", "gauge", "Whether this node leads the group and has a quorum (1) or not (0).", |(_, leads)| {
             Some(zero_or_one(*leads))
         }),
-        ("mareedb_raft_durable_index", "gauge", "Last entry on this node's disk.", |(group, _)| {
+        ("mareedb_raft_durable_index", "gauge", "Index of the last entry on this node's disk.", |(group, _)| {
             group.durable_index.map(|index| index as f64)
         }),
-        ("mareedb_raft_commit_index", "gauge", "Last committed entry known.", |(group, _)| {
+        ("mareedb_raft_commit_index", "gauge", "Index of the last entry known to be committed.", |(group, _)| {
             group.commit_index.map(|index| index as f64)
         }),
-        ("mareedb_raft_applied_index", "gauge", "Last applied entry.", |(group, _)| {
+        ("mareedb_raft_applied_index", "gauge", "Index of the last applied entry.", |(group, _)| {
             group.applied_index.map(|index| index as f64)
         }),
     ];
     let replicas = node.groups.iter();
     let replicas: Vec<LocalGroup<'_>> =
         replicas.map(|replica| (replica, view.is_some_and(|view| leads(view, replica)))).collect();
-    // In BFT mode there are neither terms nor leaders, and a 0 would raise an alert.
+    // BFT mode has neither terms nor leaders, and reporting 0 would trigger an alert.
     let without = if view.is_some_and(|view| view.bft.is_some()) { 2 } else { 0 };
     for (name, kind, help, value) in families.into_iter().skip(without) {
         out.family(name, kind, help);
@@ -241,8 +242,8 @@ fn groups(out: &mut Text, node: &v1::NodeStatusResponse, view: Option<&ClusterVi
     }
 }
 
-/// Whether a replica of this node leads. One that is cut off goes on to call itself leader; the view does not, once no quorum has answered
-/// it for a lease.
+/// Returns whether a local replica leads its group. An isolated replica keeps the leader role, but the view stops
+/// listing it as leader once no quorum has responded for a lease period.
 fn leads(view: &ClusterView, replica: &v1::LocalReplica) -> bool {
     let mut groups = view.groups.iter();
     let group = groups.find(|group| u64::from(group.id.0) == replica.id);

@@ -1,4 +1,4 @@
-//! Metrics of TLS, users and the audit log.
+//! Metrics for TLS, authentication and the audit log.
 
 use super::text::Text;
 use crate::router::Router;
@@ -10,12 +10,12 @@ use std::sync::atomic::{AtomicU64, Ordering};
 pub(super) fn security(out: &mut Text, router: &Router) {
     let (tls, count) = (&router.peers().tls, |count: &AtomicU64| count.load(Ordering::Relaxed) as f64);
     let name = "mareedb_certificate_expiry_seconds";
-    out.family(name, "gauge", "Time until this node's certificate ends; negative: it has. Absent without TLS.");
+    out.family(name, "gauge", "Time until this node's certificate expires, negative once expired. Absent without TLS.");
     if let Some(node) = tls.node() {
         out.sample(name, &[], node.expires_unix_s as f64 - (wall_ms() / 1_000) as f64);
     }
     let name = "mareedb_certificate_lifetime_seconds";
-    out.family(name, "gauge", "The whole time for which that certificate is valid. Absent without TLS.");
+    out.family(name, "gauge", "Total validity period of the certificate that expires first. Absent without TLS.");
     let first = tls.node().and_then(|node| node.expiring.iter().map(|(_, it)| *it).min_by_key(|it| it.until_unix_s));
     if let Some(first) = first {
         out.sample(name, &[], first.until_unix_s.saturating_sub(first.from_unix_s) as f64);
@@ -23,27 +23,27 @@ pub(super) fn security(out: &mut Text, router: &Router) {
     let plain =
         [("client", PlainKind::Client), ("peer", PlainKind::Peer)].map(|(name, kind)| (name, tls.plain.count(kind)));
     let name = "mareedb_plain_connections";
-    out.family(name, "gauge", "Open connections without TLS. Health checks do not count.");
+    out.family(name, "gauge", "Open connections without TLS, excluding health checks.");
     for (kind, (_, open)) in plain {
         out.sample(name, &[("kind", kind)], open as f64);
     }
     let name = "mareedb_plain_connections_opened_total";
-    out.family(name, "counter", "Connections without TLS. Health checks do not count.");
+    out.family(name, "counter", "Connections opened without TLS, excluding health checks.");
     for (kind, (opened, _)) in plain {
         out.sample(name, &[("kind", kind)], opened as f64);
     }
     let name = "mareedb_tls_handshakes_failed_total";
-    out.family(name, "counter", "Handshakes that others have begun, and that failed.");
+    out.family(name, "counter", "Failed inbound TLS handshakes.");
     out.sample(name, &[], count(&tls.failed_handshakes));
     let name = "mareedb_auth_refusals_total";
-    out.family(name, "counter", "Requests that were refused for their credentials or their rights.");
+    out.family(name, "counter", "Requests that failed authentication or authorization.");
     for (code, refusals) in
         [ErrorCode::Unauthenticated, ErrorCode::PermissionDenied].iter().zip(&router.access.refusals)
     {
         out.sample(name, &[("code", code.as_str())], count(refusals));
     }
-    out.gauge("mareedb_audit_failing", "1: the audit log cannot be written.", router.audit.trouble().is_some().into());
+    out.gauge("mareedb_audit_failing", "Whether writes to the audit log are failing (1) or not (0).", router.audit.trouble().is_some().into());
     let name = "mareedb_audit_lost_total";
-    out.family(name, "counter", "Lines that the audit log lacks.");
+    out.family(name, "counter", "Audit log lines that were lost.");
     out.sample(name, &[], count(&router.audit.lost));
 }

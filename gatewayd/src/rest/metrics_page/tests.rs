@@ -100,10 +100,10 @@ fn a_leader_without_a_quorum_is_shown_as_none() {
         groups(&mut out, &node, view);
         let mut lines = out.0.lines();
         let line = lines.find(|line| line.starts_with("mareedb_raft_leader{"));
-        line.expect("a sample").to_owned()
+        line.expect("the metric has a sample").to_owned()
     };
     assert_eq!(leader(Some(&view)), "mareedb_raft_leader{group=\"1\"} 1");
-    // Its replica still has the role.
+    // The replica itself still reports the leader role.
     view.groups[0].leader = None;
     view.groups[0].quorum_ok = false;
     assert_eq!(leader(Some(&view)), "mareedb_raft_leader{group=\"1\"} 0");
@@ -160,7 +160,8 @@ fn a_quarantine_is_shown_by_its_own_node_alone() {
     }
 }
 
-/// The page of a node that has refused one answer, and whose daemons have reported nothing: every family is there.
+/// Renders the metrics of a node that has rejected one response and whose daemons have reported nothing. Every family
+/// is present.
 fn page_of_a_new_node() -> String {
     let node = NodeInProcess::small("{}");
     let supervisor = NodeStatus {
@@ -199,19 +200,19 @@ fn docs_metrics_names_every_metric_and_no_other() {
     let page = page.0;
     let families: BTreeMap<&str, &str> =
         page.lines().filter_map(|line| line.strip_prefix("# TYPE ")?.split_once(' ')).collect();
-    assert!(families.contains_key("mareedb_raft_term"), "not every family is there:\n{page}");
+    assert!(families.contains_key("mareedb_raft_term"), "some metric families are missing:\n{page}");
     for (name, kind) in &families {
         let row = format!("| `{name}` | {kind} |");
-        assert!(MANUAL.lines().any(|line| line.starts_with(&row)), "docs/metrics.md has no row that begins with {row}");
+        assert!(MANUAL.lines().any(|line| line.starts_with(&row)), "docs/metrics.md has no row that starts with {row}");
     }
     let words = MANUAL.split(|c: char| !c.is_ascii_alphanumeric() && c != '_');
     for word in words.filter(|word| word.starts_with("mareedb_")) {
-        // A histogram has three names more.
+        // A histogram has three additional series names.
         let family = ["_bucket", "_sum", "_count"]
             .into_iter()
             .find_map(|part| word.strip_suffix(part))
             .filter(|family| families.get(family).copied() == Some("histogram"))
             .unwrap_or(word);
-        assert!(families.contains_key(family), "docs/metrics.md names {word}, which no node has");
+        assert!(families.contains_key(family), "docs/metrics.md mentions {word}, which is not exported");
     }
 }

@@ -3,13 +3,13 @@
 use mareedb_ipc::{BOUNDS_US, Counted};
 use std::fmt::Write;
 
-/// Bounds of the buckets on the page, in microseconds. Boards and alerts rest on them since release 0.1, so they stay: each bucket is the sum of
-/// finer ones.
+/// The exported bucket bounds, in microseconds. Dashboards and alerts have relied on them since release 0.1, so they
+/// must not change. Each bucket is the sum of finer internal buckets.
 const PAGE_BOUNDS_US: [u64; 16] = [
     50, 100, 200, 400, 800, 1_600, 3_200, 6_400, 12_800, 25_600, 51_200, 102_400, 204_800, 409_600, 1_638_400,
     6_553_600,
 ];
-// Otherwise no sum of finer buckets would end there.
+// Every exported bound must also be an internal bound, or the finer buckets could not be summed up to it.
 const _: () = {
     let (mut at, mut found) = (0, 0);
     while at < BOUNDS_US.len() {
@@ -52,7 +52,7 @@ impl Text {
             (seconds.to_string(), counted.count_up_to(us))
         });
         let all = ("+Inf".to_owned(), counted.count());
-        // Without a histogram there are no buckets.
+        // Omit the buckets if no histogram has been reported.
         let has_buckets = !counted.buckets.is_empty();
         for (bound, count) in bounded.into_iter().chain([all]).filter(|_| has_buckets) {
             let labels: Vec<(&str, &str)> = label.into_iter().chain([("le", &*bound)]).collect();

@@ -1,4 +1,4 @@
-//! TamperLock over REST. Below `/v1/tamperlock/{group}/` each group is a log as C2SP's tlog-tiles has it.
+//! The REST routes for TamperLock. Each group is served as a C2SP tlog-tiles log below `/v1/tamperlock/{group}/`.
 
 mod tile_path;
 
@@ -19,7 +19,7 @@ use tile_path::TilePath;
 const SEAL: &str = "/v1/tamperlock/seal";
 const REBUILD: &str = "/v1/tamperlock/rebuild";
 const RELEASE: &str = "/v1/tamperlock/release";
-/// The paths that change something.
+/// The paths that modify state.
 pub(super) const ORDERS: [&str; 3] = [SEAL, REBUILD, RELEASE];
 
 pub(super) fn routes() -> axum::Router<App> {
@@ -36,11 +36,11 @@ pub(super) fn routes() -> axum::Router<App> {
         .route(RELEASE, post(release))
 }
 
-/// What the path names.
+/// The path parameters of a per-group route.
 #[derive(Deserialize)]
 struct Named {
     group: u64,
-    /// What follows `tile/`.
+    /// The part of the path after `tile/`.
     #[serde(default)]
     tile: String,
 }
@@ -50,15 +50,15 @@ impl FromRequestParts<App> for Named {
     async fn from_request_parts(parts: &mut Parts, app: &App) -> Result<Named, Failure> {
         let named = Path::from_request_parts(parts, app).await;
         let Path(named) = named.map_err(|_| {
-            let what = format!("there is nothing at {}", parts.uri.path());
+            let what = format!("unknown path {}", parts.uri.path());
             ApiError::new(ErrorCode::NotFound, what)
-                .with_remedy("A group is named by its number: 0 has the members, 1 the keys or their first partition.")
+                .with_remedy("Specify the group by number: 0 is the meta group, and 1 is the first partition of the keys.")
         })?;
         Ok(named)
     }
 }
 
-/// A whole number that has to be given.
+/// Returns a required integer parameter.
 fn required(params: &Params, name: &'static str) -> Result<u64, ApiError> {
     let missing = || ApiError::bad_request(format!("parameter {name} is missing"));
     params.number(name)?.ok_or_else(missing)
@@ -69,14 +69,14 @@ async fn status(State(app): State<App>, params: Params) -> Result<Response, Fail
     Ok(json(&tamperlock::status(&app.router).await?))
 }
 
-/// Whether a checkpoint is wanted as a document with the keys, and not as a bare note.
+/// Returns whether the client wants the checkpoint as JSON with the public keys, instead of as a bare signed note.
 fn wants_json(params: &Params, headers: &HeaderMap) -> Result<bool, ApiError> {
     match params.text("format").as_deref() {
         Some("json") => Ok(true),
         Some("text") => Ok(false),
-        Some(other) => Err(ApiError::bad_request(format!("format is '{other}': text or json"))),
+        Some(other) => Err(ApiError::bad_request(format!("format is '{other}': expected text or json"))),
         None => {
-            // Only the first choice counts.
+            // Only the first media type is considered.
             let accept = headers.get(header::ACCEPT).and_then(|one| one.to_str().ok());
             let first = accept.and_then(|accept| accept.split([',', ';']).next());
             Ok(first.is_some_and(|kind| kind.trim().eq_ignore_ascii_case("application/json")))
@@ -106,7 +106,7 @@ async fn receipt(State(app): State<App>, named: Named, params: Params) -> Result
 }
 
 async fn receipt_by_key(State(app): State<App>, params: Params) -> Result<Response, Failure> {
-    let missing = || ApiError::bad_request("parameter key is missing: one that the write has put or deleted");
+    let missing = || ApiError::bad_request("parameter key is missing: specify a key that the write put or deleted");
     let request = v1::ReceiptRequest { key: params.bytes("key").ok_or_else(missing)?, ..v1::ReceiptRequest::default() };
     answer_receipt(&app, request, params).await
 }
@@ -143,8 +143,8 @@ async fn consistency(State(app): State<App>, named: Named, params: Params) -> Re
 async fn tile(State(app): State<App>, named: Named, params: Params) -> Result<Response, Failure> {
     params.finish()?;
     let path = TilePath::parse(&named.tile).ok_or_else(|| {
-        ApiError::new(ErrorCode::NotFound, "this is not the path of a tile")
-            .with_remedy("Tiles are named as in tile/0/005, tile/1/x001/x234/067.p/8 and tile/entries/005.")
+        ApiError::new(ErrorCode::NotFound, "invalid tile path")
+            .with_remedy("Use a path such as tile/0/005, tile/1/x001/x234/067.p/8 or tile/entries/005.")
     })?;
     let request = v1::TileRequest {
         group: Some(named.group),

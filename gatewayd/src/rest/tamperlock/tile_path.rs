@@ -1,22 +1,22 @@
-//! Paths of tiles, as C2SP's tlog-tiles has them: `L/N[.p/W]` and `entries/N[.p/W]`. A tile has exactly one.
+//! Parses C2SP tlog-tiles paths: `L/N[.p/W]` and `entries/N[.p/W]`. Each tile has exactly one valid path.
 
 use std::str::FromStr;
 
-/// The highest level that a path may name.
+/// The highest valid tile level.
 const LEVEL_MAX: u32 = 63;
 
-/// What a path names.
+/// A parsed tile path.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct TilePath {
-    /// `None`: the leaves themselves.
+    /// The tile level, or `None` for the leaves themselves (`entries`).
     pub(super) level: Option<u32>,
     pub(super) index: u64,
-    /// `None`: the whole tile.
+    /// The width of a partial tile, or `None` for a full tile.
     pub(super) width: Option<u8>,
 }
 
 impl TilePath {
-    /// Parses what follows `tile/`.
+    /// Parses the part of a path after `tile/`.
     pub(super) fn parse(path: &str) -> Option<TilePath> {
         let (level, rest) = path.split_once('/')?;
         let level = match level {
@@ -32,13 +32,13 @@ impl TilePath {
     }
 }
 
-/// A number without a sign and without leading zeros.
+/// Parses a decimal number that has no sign and no leading zeros.
 fn decimal<T: FromStr + ToString>(text: &str) -> Option<T> {
     let number: T = text.parse().ok()?;
     (number.to_string() == text).then_some(number)
 }
 
-/// 1234067 is `x001/x234/067`.
+/// Formats a tile index as a path. For example, 1234067 becomes `x001/x234/067`.
 fn index_path(mut index: u64) -> String {
     let mut path = format!("{:03}", index % 1_000);
     while index >= 1_000 {

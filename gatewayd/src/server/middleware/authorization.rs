@@ -1,4 +1,5 @@
-//! Lets a request in by the [`Rule`] of its route, before its body is read. Acts of operators are logged here, whatever they are.
+//! Authorizes a request by the [`Rule`] of its route before the body is read. All operator actions are written to the
+//! audit log here.
 
 use super::route_rules::Rule;
 use super::slow_body::CheckedAtEnd;
@@ -13,17 +14,17 @@ use mareedb_api::values::{AuthMode, Power};
 use mareedb_api::{ApiError, ErrorCode};
 use std::sync::Arc;
 
-/// A request at the gate.
+/// The authorization state of one request.
 pub(crate) struct Entrance {
     who: Who,
     rule: Rule,
     port: Port,
-    /// Of an act: its method and path, or its call.
+    /// The REST method and path, or the gRPC method. Empty unless the request is an audited action.
     call: String,
 }
 
 impl Entrance {
-    /// Also tells the routes who asks.
+    /// Identifies the caller and attaches it to the request for the handlers.
     pub(crate) fn new<B>(request: &mut Request<B>, rule: Rule, port: Port, client: Arc<Client>) -> Entrance {
         let mut who = Who::new(client, Credential::of(request.headers()));
         let mut call = String::new();
@@ -40,19 +41,19 @@ impl Entrance {
         Entrance { who, rule, port, call }
     }
 
-    /// Returns what the audit log is to have of it.
+    /// Authorizes the request. Returns its pending audit log entry, if it needs one.
     pub(crate) async fn enter<'a>(&self, router: &'a Router) -> Result<Option<Box<Entry<'a>>>, ApiError> {
         let who = &self.who;
         let (name, need, fresh) = match self.rule {
-            // SEC-3
+            // SEC-3: unlisted routes are not served while authentication is enabled.
             Rule::Unlisted if router.access.policy(Fresh::Local).is_some_and(|policy| policy.mode != AuthMode::Off) => {
                 return Err(match self.port {
-                    Port::Rest => ApiError::new(ErrorCode::NotFound, "there is nothing at this path")
-                        .with_remedy("See /openapi.json for what there is."),
-                    Port::Grpc => ApiError::new(ErrorCode::Unsupported, "there is no such call"),
+                    Port::Rest => ApiError::new(ErrorCode::NotFound, "unknown path")
+                        .with_remedy("See /openapi.json for the available paths."),
+                    Port::Grpc => ApiError::new(ErrorCode::Unsupported, "unknown gRPC method"),
                 });
             }
-            // It is checked again when it is decoded, and waits there for as long as it has asked.
+            // The request is checked again after decoding, where it can wait for the policy until its own timeout.
             Rule::Needs(_, Need::AnyKey, fresh) if router.access.policy(fresh).is_none() => {
                 return Ok(None);
             }
@@ -73,7 +74,8 @@ impl Entrance {
         )
     }
 
-    /// Makes the permission be checked again at the end of the body. Requests for keys are checked when they are decoded.
+    /// Wraps `body` so that the permission is checked again at its end. Key-value requests are instead checked when
+    /// they are decoded.
     pub(crate) fn check_at_end(&self, router: &Arc<Router>, body: Body) -> Body {
         let (name, need, fresh) = match self.rule {
             Rule::Needs(name, need, fresh) if need != Need::AnyKey && !hyper::body::Body::is_end_stream(&body) => {
@@ -86,7 +88,7 @@ impl Entrance {
         Body::new(CheckedAtEnd::new(body, Box::pin(check)))
     }
 
-    /// Logs an act with its outcome.
+    /// Completes the audit log entry with the outcome of the request.
     pub(crate) fn leave<B>(entry: Option<Box<Entry<'_>>>, answer: &Response<B>) {
         let Some(mut entry) = entry else { return };
         let headers = answer.headers();

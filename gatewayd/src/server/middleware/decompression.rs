@@ -1,7 +1,7 @@
-//! Decompression of messages over gRPC, before anything else reads them.
+//! Decompresses gRPC request messages before anything else reads them. Responses are never compressed.
 //!
-//! **Invariant.** A decompressed message takes capacity as bodies do, and is never longer than the largest one allowed: a few bytes can
-//! stand for gigabytes. Non-goal: answers, which are not compressed.
+//! **Invariant.** A decompressed message counts against the request byte budget and never exceeds the maximum message
+//! size, because a small input can expand to gigabytes.
 
 use crate::limits::byte_budget::RequestCapacity;
 use bytes::{Buf, Bytes, BytesMut};
@@ -14,22 +14,22 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 
-/// The header of each message: whether it is compressed, and its length.
+/// The size of the gRPC message prefix, which holds the compression flag and the length.
 const HEADER_BYTES: usize = 5;
-/// Bytes that are decompressed at a time.
+/// The number of bytes decompressed per step.
 const STEP_BYTES: usize = 16 << 10;
 
-/// The compression of a request's messages.
+/// The compression algorithm of a request's messages.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Encoding {
-    /// RFC 1952
+    /// The gzip format (RFC 1952).
     Gzip,
-    /// RFC 1950
+    /// The zlib format (RFC 1950).
     Deflate,
 }
 
 impl Encoding {
-    /// Takes the encoding out of the headers, since the messages are decompressed later on.
+    /// Removes and returns a supported `grpc-encoding` header, since the handlers see decompressed messages.
     pub fn take(headers: &mut HeaderMap) -> Option<Encoding> {
         const NAME: &str = "grpc-encoding";
         let named = |value: &HeaderValue| match value.as_bytes() {
@@ -43,7 +43,7 @@ impl Encoding {
     }
 }
 
-/// Decompresses a message; `Err`: it cannot be decompressed, or is longer than `max`.
+/// Decompresses a message. Returns an error if it is corrupt or expands to more than `max` bytes.
 pub fn plain(encoding: Encoding, message: &[u8], max: usize) -> Result<Vec<u8>, ApiError> {
     inflate(encoding, message, |bytes, _| bytes <= max)
 }
@@ -67,7 +67,7 @@ fn inflate(
             return Ok(plain);
         }
         if !has_capacity(plain.len() + bytes, bytes) {
-            return Err(ApiError::bad_request("the message is too large"));
+            return Err(ApiError::bad_request("the message is too large after decompression"));
         }
         plain.extend_from_slice(&step[..bytes]);
     }
@@ -78,11 +78,11 @@ pub struct Inflated<B> {
     body: B,
     encoding: Encoding,
     capacity: Option<Arc<RequestCapacity>>,
-    /// Largest message, in bytes.
+    /// The maximum message size, in bytes.
     max: usize,
-    /// Bytes of messages that are not complete.
+    /// The buffered bytes of incomplete messages.
     buffer: BytesMut,
-    /// Bytes that are left of a message that passes unchanged.
+    /// The number of bytes remaining in a message that is passed through unchanged.
     unchanged_left: usize,
 }
 
@@ -92,7 +92,7 @@ impl<B> Inflated<B> {
         Inflated { body, encoding, capacity, max, buffer: BytesMut::new(), unchanged_left: 0 }
     }
 
-    /// The next complete message, or what has come of one that passes unchanged.
+    /// Returns the next decompressed message, or the available part of a message that is passed through.
     fn next(&mut self) -> Result<Option<Bytes>, tonic::Status> {
         if self.unchanged_left > 0 && !self.buffer.is_empty() {
             let len = self.unchanged_left.min(self.buffer.len());
@@ -104,7 +104,7 @@ impl<B> Inflated<B> {
         };
         let [flag, length @ ..] = *header;
         let length = usize::try_from(u32::from_be_bytes(length)).unwrap_or(usize::MAX);
-        // Invalid ones pass unchanged, too: what reads them reports the error.
+        // Invalid messages are also passed through, so that the decoder reports the error.
         if flag != 1 || length > self.max {
             self.unchanged_left = HEADER_BYTES.saturating_add(length);
             return self.next();
@@ -151,7 +151,7 @@ where
                 Err(status) => return Poll::Ready(Some(Err(status))),
             }
             let Some(frame) = ready!(Pin::new(&mut self.body).poll_frame(context)) else {
-                // An incomplete message is passed on: what reads it reports the error.
+                // Pass an incomplete message through, so that the decoder reports the error.
                 let left = self.buffer.split().freeze();
                 return Poll::Ready((!left.is_empty()).then(|| Ok(Frame::data(left))));
             };
@@ -205,7 +205,7 @@ mod tests {
         [&[flag], &length[..], message].concat()
     }
 
-    /// What is read of bytes that arrive in pieces of this size.
+    /// Feeds `sent` to the decompressor in chunks of the given size and returns the output.
     async fn read(
         encoding: Encoding,
         sent: &[u8],
@@ -230,7 +230,7 @@ mod tests {
                 assert_eq!(read, expected, "{encoding:?} {piece}");
             }
         }
-        // Its payload looks like the header of a compressed message.
+        // This payload looks like the prefix of a compressed message.
         let plain = [framed(0, &[1, 0, 0, 0, 1].repeat(50)), framed(0, b"")].concat();
         for as_is in [plain, framed(0, &message), framed(7, b"x"), b"\x01\0\0\0\x09ab".to_vec()] {
             let read = read(Encoding::Gzip, &as_is, 3, None).await.unwrap();
@@ -248,6 +248,6 @@ mod tests {
         let budget = ByteBudget::new(MAX / 2);
         let capacity = budget.take_request();
         assert!(read(Encoding::Gzip, &gzip(MAX), 9999, capacity).await.is_err());
-        assert!(budget.take_request().is_some(), "its capacity is released");
+        assert!(budget.take_request().is_some(), "the request's capacity is released");
     }
 }

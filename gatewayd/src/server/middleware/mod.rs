@@ -1,10 +1,10 @@
-//! Early load shedding: while all slots are taken, requests for keys are refused before they are decoded. A refusal must cost a small part
-//! of what a request costs, or refusing does not help.
+//! The middleware in front of all routes, which sheds load early. While all slots are in use, key-value requests are
+//! rejected before they are decoded. Shedding helps only if a rejection is much cheaper than a request.
 //!
-//! A request that passes takes its slot once it is decoded, and may still be refused there. Until then its body takes capacity as it
-//! arrives, and has the longest time that a request may ask for. Its answer takes capacity until the client has read it. While there is
-//! none for the largest answer, ranges and transactions are refused, too; not reads of one key, since there is capacity for small answers
-//! longer.
+//! An admitted request acquires its slot after decoding and may still be rejected then. Its body consumes capacity as
+//! it arrives and must be complete within the maximum request timeout. Its response holds capacity until the client has
+//! read it. While the largest possible response would not fit, range reads and transactions are rejected too.
+//! Single-key reads are not, because capacity for small responses lasts longer.
 
 mod authorization;
 pub mod decompression;
@@ -37,12 +37,13 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// The paths of watches, which last and take no slot.
+/// The paths of watches, which are long-lived and use no slot.
 const WATCHES: [&str; 2] = [rest::WATCH, "/mareedb.v1.Kv/Watch"];
-/// Paths, by their beginning, that read data and take their slot after the gate.
+/// The path prefixes of requests that read data and acquire their slot after the middleware.
 const DATA_READS: [&str; 4] =
     ["/mareedb.v1.Backups/Read", "/mareedb.v1.Leases/Look", "/mareedb.v1.Leases/List", "/mareedb.v1.Locks/Holders"];
-/// The same that may write. Renewals are never refused for load: locks would be lost with them.
+/// The path prefixes of requests that may write data and are not shed by the middleware. Lease renewals are never shed,
+/// because clients would lose their locks.
 const DATA_WRITES: [&str; 8] = [
     "/v1/retention",
     "/mareedb.v1.Kv/Retention",
@@ -54,24 +55,24 @@ const DATA_WRITES: [&str; 8] = [
     "/mareedb.v1.Backups/",
 ];
 
-/// What the headers of a response depend on.
+/// The request properties that determine the response headers.
 struct Asked {
     version: Version,
-    /// The site of the page that asks, if `server.origins` allows it.
+    /// The request's origin, if `server.origins` allows it.
     origin: Option<HeaderValue>,
 }
 
-/// The routes of a port behind these checks, for one connection.
+/// The per-connection middleware that applies admission and authorization checks to a port's routes.
 #[derive(Clone)]
 pub struct Gate {
     router: Arc<Router>,
     port: Port,
     routes: TowerToHyperService<axum::Router>,
-    /// The headers of `OVERLOADED` over gRPC, made once.
+    /// The precomputed headers of the gRPC `OVERLOADED` response.
     refused: Arc<HeaderMap>,
-    /// Time limit for the body of a request.
+    /// The time limit for receiving a request body.
     body_limit: Duration,
-    /// When the connection was made.
+    /// The time when the connection was established.
     connected_at: ConnectedAt,
     /// Counts the connection's requests.
     requests: Arc<Requests>,
@@ -79,7 +80,7 @@ pub struct Gate {
 }
 
 impl Gate {
-    /// For the routes of a port; each connection gets a gate of its own.
+    /// Creates the middleware for a port's routes. Each connection gets its own clone.
     pub fn new(routes: axum::Router, port: Port, router: Arc<Router>) -> Gate {
         let refused = router.overloaded().to_status().into_http::<Body>();
         let body_limit = Duration::from_millis(router.config.limits.timeout_ms_max);
@@ -92,49 +93,49 @@ impl Gate {
             body_limit,
             connected_at,
             requests: Arc::default(),
-            // Until its connection is known.
+            // This placeholder is replaced once the client is identified.
             client: Arc::new(Client { is_local: false, ..Client::local(Transport::Plain) }),
         }
     }
 
-    /// The gate of a connection that was made then.
+    /// Clones the middleware for a connection established at `connected_at`.
     pub fn for_connection(&self, connected_at: ConnectedAt) -> Gate {
         Gate { connected_at, requests: Arc::default(), ..self.clone() }
     }
 
-    /// The same, once it is known who has made the connection.
+    /// Sets the client once it has been identified.
     pub fn of(self, client: Arc<Client>) -> Gate {
         Gate { client, ..self }
     }
 
-    /// The port that the connection came to.
+    /// Returns the port that accepted the connection.
     pub fn port(&self) -> Port {
         self.port
     }
 
-    /// Who has made the connection.
+    /// Returns the client that opened the connection.
     pub fn client(&self) -> &Arc<Client> {
         &self.client
     }
 
-    /// Whether the connection lacks TLS, which this node requires.
+    /// Returns whether the connection is plaintext although this node requires TLS.
     pub fn lacks_tls(&self) -> bool {
         self.client.transport == Transport::Plain && self.router.config.tls.mode == TlsMode::Required
     }
 
-    /// Counts the connection's requests.
+    /// Returns the connection's request counters.
     pub fn requests(&self) -> Arc<Requests> {
         self.requests.clone()
     }
 
-    /// When the connection was made.
+    /// Returns the time when the connection was established.
     pub fn connected_at(&self) -> ConnectedAt {
         self.connected_at
     }
 
-    /// The answer to anything but gRPC on the port of gRPC.
+    /// Builds the response to a non-gRPC request on the gRPC port.
     fn not_grpc(&self) -> Response<AnswerBody> {
-        let what = "this port speaks gRPC (HTTP/2, application/grpc)";
+        let what = "this port serves only gRPC (HTTP/2, application/grpc)";
         let way_out = format!("REST and the console are on port {}.", self.router.config.server.rest_port);
         let error = ApiError::bad_request(what).with_remedy(way_out);
         let mut response = error_answer(error, Api::Rest);
@@ -142,7 +143,7 @@ impl Gate {
         response
     }
 
-    /// Adds how long the connection stays open, `OPTIONS` where `Allow` lists methods, and the headers of CORS, also to rejections.
+    /// Adds the keep-alive and CORS headers, and appends `OPTIONS` to `Allow`. Rejections get these headers too.
     fn with_headers(
         &self,
         mut response: Response<AnswerBody>,
@@ -157,7 +158,7 @@ impl Gate {
         {
             *allowed = with_options;
         }
-        // HTTP/2 has frames for it.
+        // HTTP/2 manages the connection's lifetime with frames instead.
         if version < Version::HTTP_2 {
             self.requests.answered(response.status());
             let headers = response.headers_mut();
@@ -170,7 +171,7 @@ impl Gate {
         response
     }
 
-    /// The answer when all slots are taken, with headers that are made once over gRPC.
+    /// Builds the response for when all slots are in use. For gRPC it reuses precomputed headers.
     fn overloaded(&self, api: Api) -> Response<AnswerBody> {
         match api {
             Api::Rest => error_answer(self.router.overloaded(), api),
@@ -183,13 +184,13 @@ impl Gate {
     }
 }
 
-/// Whether a request is one of gRPC, by its content type.
+/// Returns whether a request has a gRPC content type.
 fn is_grpc(headers: &HeaderMap) -> bool {
     let kind = headers.get(header::CONTENT_TYPE);
     kind.is_some_and(|kind| kind.as_bytes().starts_with(b"application/grpc"))
 }
 
-/// An error as an answer.
+/// Converts an error into a response for the given API.
 fn error_answer(error: ApiError, api: Api) -> Response<AnswerBody> {
     let answer = match api {
         Api::Rest => rest::failure(error),
@@ -235,16 +236,16 @@ impl<B: ReceivedBody> Service<Request<B>> for Gate {
             }
             self.client.count_if_plain(&self.router.peers().tls.plain);
         }
-        // BFT-20: else a node could give the approvals of all others, as their client.
+        // BFT-20: otherwise one node could act as a client of all others and issue their approvals.
         if self.router.is_bft() && !self.client.is_local && changes_cluster(path) {
             let error = ApiError::new(
                 ErrorCode::Forbidden,
-                "in BFT mode a node takes orders only from its own machine; nothing was done",
+                "the request was not executed: in BFT mode a node accepts administrative commands only from its own machine",
             );
-            let error = error.with_remedy("Log in there, and run the command without --endpoint.");
+            let error = error.with_remedy("Log in to that machine and run the command without --endpoint.");
             return Either::Left(ready(Ok(self.with_headers(error_answer(error, api), asked))));
         }
-        // In this order: looking whether it is full counts a refusal.
+        // The order matters, because `is_full` counts a rejection.
         if operation.is_some() && self.router.admission.is_full() {
             count_refusal(&self.router, operation);
             return Either::Left(ready(Ok(self.with_headers(self.overloaded(api), asked))));
@@ -272,7 +273,7 @@ impl<B: ReceivedBody> Service<Request<B>> for Gate {
     }
 }
 
-/// Counts a refused request, if it has an operation.
+/// Records a rejected request in the metrics, if it has an operation label.
 fn count_refusal(router: &Router, operation: Option<&'static str>) {
     let code = ErrorCode::Overloaded.as_str();
     if let Some(what) = operation {
@@ -280,7 +281,7 @@ fn count_refusal(router: &Router, operation: Option<&'static str>) {
     }
 }
 
-/// Whether the answer of an operation is as large as what it finds.
+/// Returns whether an operation's response grows with the amount of matching data.
 fn has_unbounded_answer(what: &str) -> bool {
     matches!(what, "range" | "txn")
 }
@@ -289,12 +290,12 @@ fn changes_cluster(path: &str) -> bool {
     rest::changes_cluster(path) || grpc::changes_cluster(path)
 }
 
-/// What the answer to a request is about.
+/// Classifies the response to a request for the byte budget.
 fn answer_kind(method: &Method, path: &str) -> AnswerKind {
     match operation(method, path) {
         Some("get" | "range") => AnswerKind::Read,
         Some(_) => AnswerKind::Written,
-        // A transfer of leadership has an effect, though it takes no slot.
+        // Operations such as a leadership transfer have side effects, although they use no slot.
         None if changes_cluster(path) => AnswerKind::Written,
         None if WATCHES.contains(&path) => AnswerKind::Watch,
         None if DATA_READS.iter().any(|start| path.starts_with(start)) => AnswerKind::Read,
@@ -310,7 +311,8 @@ fn answer_kind(method: &Method, path: &str) -> AnswerKind {
     }
 }
 
-/// The answer with its capacity, or an error. The request was counted when it was carried out.
+/// Reserves capacity for a response, or replaces it with an error. The request was already counted in the metrics when
+/// it was executed.
 fn with_capacity(router: &Router, answer: Response<Body>, api: Api, kind: AnswerKind) -> Response<AnswerBody> {
     let (head, body) = answer.into_parts();
     let body = match kind {
@@ -324,7 +326,7 @@ fn with_capacity(router: &Router, answer: Response<Body>, api: Api, kind: Answer
 }
 
 impl Gate {
-    /// `capacity` is held until the request is answered.
+    /// Authorizes and serves an admitted request. `capacity` is held until the handler returns.
     fn serve<B: ReceivedBody>(
         &self,
         request: Request<B>,
@@ -353,7 +355,7 @@ impl Gate {
         let gate = self.clone();
         let open_request = OpenRequest::begin();
         async move {
-            // The routes do nothing before `answer` is awaited.
+            // The handler does not run until its future is awaited below.
             let entry = match entrance.enter(&gate.router).await {
                 Ok(entry) => entry,
                 Err(error) => {
@@ -390,7 +392,7 @@ impl From<Port> for Api {
     }
 }
 
-/// The operation as which a request is counted; `None`: it takes no slot.
+/// Returns the request's `operation` label for metrics, or `None` if it uses no slot.
 fn operation(method: &Method, path: &str) -> Option<&'static str> {
     if let Some(call) = path.strip_prefix("/mareedb.v1.Kv/") {
         return match call {
@@ -434,7 +436,7 @@ mod tests {
             (Method::GET, "/v1/kv/", Some("range")),
             (Method::POST, "/v1/txn", Some("txn")),
             (Method::POST, "/mareedb.v1.Kv/Range", Some("range")),
-            // Nothing, or what an operator needs most under overload.
+            // Unknown routes, and those that an operator needs most under overload.
             (Method::POST, "/v1/kv/a", None),
             (Method::GET, "/v1/txn", None),
             (Method::GET, "/v1/kvx", None),

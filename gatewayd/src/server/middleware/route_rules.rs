@@ -1,38 +1,39 @@
-//! What each route and each call needs. SEC-3: once credentials count, nothing is served that is not listed here.
+//! The permission that each REST route and gRPC method requires. While authentication is enabled, anything not listed
+//! here is rejected (SEC-3).
 
 use crate::auth::{Fresh, Need};
 use crate::rest;
 use http::Method;
 use mareedb_api::values::Power;
 
-/// How a request is let in.
+/// The access rule of a route.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Rule {
-    /// A health check, which is answered without TLS, too.
+    /// A health check, which is served even without TLS.
     Health,
-    /// Anybody may ask, or the call itself says who.
+    /// The route is public, or its handler checks the caller itself.
     Open,
-    /// By a name for people, and how new the policy has to be.
+    /// The route requires a permission. Holds a display name, the requirement and how fresh the policy must be.
     Needs(&'static str, Need<'static>, Fresh),
-    /// There is no such route.
+    /// The route does not exist.
     Unlisted,
 }
 
 const KEYS: Rule = Rule::Needs("keys", Need::AnyKey, Fresh::Linearizable);
-/// Clients find the members by it.
+/// Any permission is sufficient, because clients use the status to discover the members.
 const STATUS: Rule = Rule::Needs("status", Need::AnyRight, Fresh::Local);
-/// Borders are beginnings of keys, which not every user may read.
+/// Partition boundaries are key prefixes, which not every user may read.
 const PARTITIONS: Rule = Rule::Needs("partitions", Need::AnyPower, Fresh::Local);
 const PROOF: Rule = Rule::Needs("proof", Need::Power(Power::Proofs), Fresh::Local);
 const MONITOR: Rule = Rule::Needs("monitor", Need::Power(Power::Monitor), Fresh::Local);
 const OPERATOR: Rule = Rule::Needs("operator", Need::Power(Power::Operator), Fresh::Linearizable);
-/// These repair a cluster that may have no quorum.
+/// Repair commands use the local policy, because the cluster may have no quorum.
 const ORDER: Rule = Rule::Needs("operator", Need::Power(Power::Operator), Fresh::Local);
 const BACKUP: Rule = Rule::Needs("backup", Need::Power(Power::Backup), Fresh::Linearizable);
-/// SEC-10
+/// Only an admin may change users (SEC-10).
 const ADMIN: Rule = Rule::Needs("admin", Need::Power(Power::Admin), Fresh::Linearizable);
 
-/// The rule of a call of gRPC.
+/// Returns the rule for a gRPC method.
 pub(crate) fn of_call(path: &str) -> Rule {
     let (service, call) = path.get(1..).and_then(|path| path.split_once('/')).unwrap_or_default();
     match (service.strip_prefix("mareedb.v1.").unwrap_or(service), call) {
@@ -61,7 +62,7 @@ pub(crate) fn of_call(path: &str) -> Rule {
     }
 }
 
-/// The rule of a request of REST.
+/// Returns the rule for a REST request.
 pub(crate) fn of_route(method: &Method, path: &str) -> Rule {
     if path == rest::KEYS || path.strip_prefix(rest::KEYS).is_some_and(|key| key.starts_with('/')) {
         return if method == Method::OPTIONS { Rule::Open } else { KEYS };
@@ -69,7 +70,7 @@ pub(crate) fn of_route(method: &Method, path: &str) -> Rule {
     let parts: Vec<&str> = path.split('/').skip(1).take(5).collect();
     match parts[..] {
         ["healthz" | "readyz"] => Rule::Health,
-        // A browser asks first, without credentials.
+        // Browsers send preflight requests without credentials.
         _ if method == Method::OPTIONS => Rule::Open,
         ["" | "openapi.json"] | ["docs", ..] | ["v1", "auth", "whoami"] => Rule::Open,
         ["v1", "txn" | "watch" | "retention"] | ["v1", "leases" | "locks", ..] => KEYS,

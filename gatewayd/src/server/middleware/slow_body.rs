@@ -1,4 +1,5 @@
-//! Checks a request's permission again when its body is complete. A client can delay that for as long as a request may take (ACCESS-2).
+//! Checks a request's permission again when its body is complete, because a client can delay the body for up to the
+//! maximum request timeout (ACCESS-2).
 
 use axum::body::Body;
 use bytes::Bytes;
@@ -8,12 +9,12 @@ use mareedb_api::ApiError;
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 
-/// A body that ends only if a check succeeds then. Otherwise its last item is the error of the check.
+/// A body that runs a check at its end. If the check fails, the body yields its error as the last item.
 pub(super) struct CheckedAtEnd {
     body: Body,
-    /// `None`: it is done.
+    /// The pending check, or `None` once it has completed.
     check: Option<BoxFuture<'static, Result<(), ApiError>>>,
-    /// Set while the check runs.
+    /// Whether the inner body has ended, which starts the check.
     has_ended: bool,
     trailers: Option<Frame<Bytes>>,
 }

@@ -1,10 +1,13 @@
-//! The frames of one connection, without I/O: takes out the unary calls for keys, and passes everything else between client and hyper.
+//! Processes the frames of one connection without doing I/O. It intercepts unary key-value calls and forwards
+//! everything else between the client and hyper.
 //!
-//! hyper keeps the connection: settings, pings, the table of headers, errors, and its end. It must not notice what it does not see:
+//! hyper still manages the connection: settings, pings, the HPACK dynamic table, errors and shutdown. Three rules keep
+//! the intercepted streams from affecting it:
 //!
-//! - The client's window for the whole connection counts what both send. An update is first taken for what was sent here.
-//! - The last stream in a GOAWAY covers calls that were taken here, so that no client sends them again.
-//! - A client is told that there is no table for headers: blocks that are taken out would be missing in hyper's.
+//! - The client's connection window covers data from both the fast path and hyper. A window update is credited to the
+//!   fast path's data first.
+//! - The last stream ID in a GOAWAY includes intercepted calls, so that the client does not retry them.
+//! - The advertised header table size is 0, because hyper's table would miss the entries of intercepted blocks.
 
 use super::frames::{
     self, HEADER_BYTES, Header, PAYLOAD_BYTES_MAX, code, data_bytes, flag, kind, setting, whole_frames,
@@ -14,48 +17,48 @@ use bytes::{Buf, BufMut, Bytes, BytesMut};
 use std::collections::{BTreeMap, VecDeque};
 use tokio::time::Instant;
 
-/// Open calls of a connection, as many as hyper allows its own.
+/// The maximum number of open fast-path calls per connection. hyper has the same limit for its streams.
 const STREAMS_MAX: usize = 256;
-/// Streams that are remembered as hyper's, of which it has ended most.
+/// The number of forwarded streams to remember. Most of them are already closed.
 const PASSED_MAX: usize = 4 * STREAMS_MAX;
-/// Bytes of hyper's data that wait for the client's window before nothing more of hyper's is passed on.
+/// Forwarding from hyper pauses when more than this many bytes are blocked by the client's window.
 const HELD_MAX: usize = 1 << 20;
-/// The size of a client's table for headers before it names another one.
+/// The default size of the client's HPACK dynamic table.
 const TABLE_BYTES: u32 = 4096;
-/// The window of a stream or connection before anybody changes it.
+/// The initial flow control window of a stream or connection.
 const WINDOW: i64 = 65_535;
-/// Received bytes are acknowledged when they are this many.
+/// The number of received bytes that triggers a WINDOW_UPDATE.
 const UNACKNOWLEDGED_MAX: u32 = 32 << 10;
-/// Bytes that wait to be written, or to be read by hyper, before nothing more is taken for them.
+/// The size above which a buffer to the client or to hyper applies backpressure.
 pub const WAITING_MAX: usize = 64 << 10;
 
-/// What a frame of the client means for the calls that are taken here.
+/// The effect of a client frame on a fast-path call.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Event {
-    /// A call begins.
+    /// The client started a call.
     Begun {
-        /// Its stream.
+        /// The stream ID.
         stream: u32,
-        /// Its headers.
+        /// The parsed request headers.
         head: Head,
     },
-    /// A part of its message, or its end.
+    /// A chunk of the request body arrived, or the body ended.
     Body {
-        /// Its stream.
+        /// The stream ID.
         stream: u32,
-        /// The part.
+        /// The chunk, which may be empty.
         bytes: BytesMut,
-        /// Whether nothing follows.
+        /// Whether this is the last chunk.
         is_end: bool,
     },
-    /// The client has given it up.
+    /// The client cancelled a call.
     Reset {
-        /// Its stream.
+        /// The stream ID.
         stream: u32,
     },
 }
 
-/// The client breaks the protocol where hyper does not see it.
+/// A protocol violation by the client on a stream that hyper does not see.
 #[derive(Debug)]
 pub struct Violation(pub &'static str);
 
@@ -63,49 +66,49 @@ pub struct Violation(pub &'static str);
 #[derive(Debug)]
 pub struct Connection {
     headers: Headers,
-    /// From the client, not looked into yet.
+    /// Unprocessed bytes from the client.
     pub from_client: BytesMut,
-    /// For hyper.
+    /// Bytes to forward to hyper.
     pub to_hyper: BytesMut,
-    /// From hyper, not looked into yet.
+    /// Unprocessed bytes from hyper.
     pub from_hyper: BytesMut,
-    /// For the client.
+    /// Bytes to write to the client.
     pub out: BytesMut,
-    /// Hyper gets all that comes: it ends the connection for something that is not understood here.
+    /// Whether all input goes straight to hyper. Set after an oversized frame, for which hyper closes the connection.
     is_given_up: bool,
-    /// The calls that were taken here, until they are answered.
+    /// The fast-path calls whose responses are not complete yet.
     streams: BTreeMap<u32, Stream>,
-    /// Those of them whose answers wait for a window.
+    /// The streams whose responses are blocked by flow control.
     waiting: VecDeque<u32>,
-    /// The last streams that hyper has got, each with whether that is over.
+    /// The streams recently forwarded to hyper, and whether each is closed.
     passed: BTreeMap<u32, bool>,
-    /// The last stream that the client has begun, and the last one that was taken here.
+    /// The highest stream ID that the client has opened. `last_intercepted` is the highest on the fast path.
     last: u32,
     last_taken: u32,
-    /// Later ones are refused: hyper has said so.
+    /// The highest stream ID that is still accepted, according to hyper's GOAWAY.
     last_allowed: u32,
-    /// How many bytes of data the client takes on all streams.
+    /// The remaining send window of the connection, in bytes.
     window: i64,
-    /// The same for a new stream.
+    /// The initial send window of a new stream, in bytes.
     stream_window: i64,
-    /// Bytes of data that were sent here and not acknowledged: hyper does not know of them.
+    /// The DATA bytes sent by the fast path that no window update has covered yet. hyper is unaware of them.
     unreported: u32,
-    /// Bytes of data that were received here and not acknowledged.
+    /// The DATA bytes received by the fast path since its last connection window update.
     unacknowledged: u32,
-    /// Hyper's frames that wait for a window.
+    /// Frames from hyper that are blocked by flow control.
     held: VecDeque<BytesMut>,
     held_bytes: usize,
-    /// When the client took some of them last, or the first one began to wait.
+    /// The time when the held frames last made progress, or when the first one was queued.
     held_since: Instant,
-    /// Whether hyper's settings have gone out.
+    /// Whether hyper's initial SETTINGS frame has been forwarded.
     has_settings: bool,
-    /// The client's settings that hyper has not acknowledged: they count from then on.
+    /// Client settings that take effect once hyper acknowledges them.
     settings: VecDeque<Settings>,
-    /// The client has made its table for headers smaller, which the next block has to name.
+    /// The client's reduced header table size, which the next header block must announce.
     smaller_table: Option<u32>,
 }
 
-/// The parts of a client's settings that matter here.
+/// The client settings that affect the fast path.
 #[derive(Debug, Default)]
 struct Settings {
     stream_window: Option<i64>,
@@ -116,13 +119,13 @@ struct Settings {
 struct Stream {
     window: i64,
     unacknowledged: u32,
-    /// The rest of the answer's data, and when the client took some of it last.
+    /// The unsent part of the response, and the time when it last made progress.
     answer: Option<(Bytes, Instant)>,
 }
 
-/// The headers of an answer with a message: status 200, and its content type.
+/// The header block of a successful response: status 200 and the content type.
 const HEADERS: &[u8] = b"\x88\x0f\x10\x10application/grpc";
-/// Its end: `grpc-status` 0.
+/// The trailers of a successful response: `grpc-status` 0.
 const TRAILERS: &[u8] = b"\x00\x0bgrpc-status\x010";
 
 impl Default for Connection {
@@ -155,10 +158,11 @@ impl Default for Connection {
 }
 
 impl Connection {
-    /// Looks into what the client has sent, up to the next event. `None`: the next frame has not come as a whole, or hyper has much to read.
+    /// Processes client input up to the next event. Returns `None` if the next frame is incomplete or the buffer to
+    /// hyper is full.
     ///
     /// # Errors
-    /// The connection must be closed.
+    /// Returns an error if the client violated the protocol. The caller must close the connection.
     pub fn next_event(&mut self) -> Result<Option<Event>, Violation> {
         loop {
             if self.is_given_up {
@@ -187,10 +191,10 @@ impl Connection {
         let stream = header.stream;
         match header.kind {
             kind::HEADERS if self.streams.contains_key(&stream) => {
-                // Trailers say nothing, but end the body.
+                // The content of trailers is ignored, but they end the body.
                 let whole = flag::END_HEADERS | flag::END_STREAM;
                 if header.flags != whole || !self.headers.is_plain(&frame[HEADER_BYTES..]) {
-                    return Err(Violation("trailers of a request that hyper would have to see"));
+                    return Err(Violation("the request has trailers that the fast path does not support"));
                 }
                 return Ok(Some(Event::Body { stream, bytes: BytesMut::new(), is_end: true }));
             }
@@ -215,7 +219,7 @@ impl Connection {
                 let bytes = frames::without_padding(header, frame);
                 return Ok(Some(Event::Body {
                     stream,
-                    bytes: bytes.ok_or(Violation("padding that is longer than its frame"))?,
+                    bytes: bytes.ok_or(Violation("the padding is longer than its frame"))?,
                     is_end: header.has(flag::END_STREAM),
                 }));
             }
@@ -253,7 +257,7 @@ impl Connection {
             self.to_hyper.unsplit(frame);
             return Ok(None);
         }
-        // A frame that crossed the end of its stream, which hyper has never seen.
+        // The frame was in flight when its stream closed, and hyper does not know that stream.
         if header.kind == kind::DATA {
             self.acknowledge(stream, header);
             if !header.has(flag::END_STREAM) {
@@ -265,7 +269,7 @@ impl Connection {
 
     fn begin(&mut self, stream: u32, head: Head) -> Option<Event> {
         if stream > self.last_allowed {
-            // The client knows that it has to ask again, elsewhere.
+            // The GOAWAY tells the client to retry this call on another connection.
             return None;
         }
         if self.streams.len() >= STREAMS_MAX {
@@ -278,9 +282,9 @@ impl Connection {
         Some(Event::Begun { stream, head })
     }
 
-    /// Counts received data, and lets the client send as much again.
+    /// Accounts for received data and replenishes the client's send windows.
     fn acknowledge(&mut self, stream: u32, header: Header) {
-        let len = u32::try_from(header.len).expect("a frame is short");
+        let len = u32::try_from(header.len).expect("frame lengths are bounded");
         self.unacknowledged += len;
         if self.unacknowledged >= UNACKNOWLEDGED_MAX {
             let bytes = std::mem::take(&mut self.unacknowledged);
@@ -297,14 +301,15 @@ impl Connection {
         }
     }
 
-    /// hyper is done with a stream, or the client is.
+    /// Records that hyper or the client has closed a forwarded stream.
     fn on_ended(&mut self, stream: u32) {
         if let Some(is_over) = self.passed.get_mut(&stream) {
             *is_over = true;
         }
     }
 
-    /// Forgets the first stream that is over. One that lasts is hyper's, however many follow.
+    /// Evicts the oldest closed stream if too many are tracked. An open stream stays assigned to hyper however many
+    /// others follow it.
     fn forget_passed(&mut self) {
         if self.passed.len() > PASSED_MAX {
             let over = self.passed.iter().find(|(_, is_over)| **is_over);
@@ -314,7 +319,7 @@ impl Connection {
         }
     }
 
-    /// The client's settings. They count once hyper has acknowledged them.
+    /// Queues the client's settings, which take effect once hyper acknowledges them.
     fn learn(&mut self, settings: &[u8]) {
         let mut learnt = Settings::default();
         for mut entry in settings.chunks_exact(6) {
@@ -344,13 +349,13 @@ impl Connection {
         }
     }
 
-    /// Sends a block of headers.
+    /// Sends a header block.
     fn put_headers(&mut self, stream: u32, flags: u8, block: &[u8]) {
         let flags = flag::END_HEADERS | flags;
         match self.smaller_table.take() {
             None => frames::put(&mut self.out, kind::HEADERS, flags, stream, block),
             Some(bytes) => {
-                // The same size as hyper will name, so that both keep the same entries.
+                // Announce the same size as hyper will, so that the client and hyper retain the same entries.
                 let mut with_size = BytesMut::new();
                 put_number(&mut with_size, 0x20, 5, bytes as usize);
                 with_size.put_slice(block);
@@ -359,7 +364,8 @@ impl Connection {
         }
     }
 
-    /// Answers a call with a message of `len` bytes, which `encode` appends. Nothing happens if the client has given it up.
+    /// Responds to a call with a message of `len` bytes, which `encode` appends. Does nothing if the client has
+    /// cancelled the call.
     pub fn answer(&mut self, stream: u32, len: usize, encode: impl FnOnce(&mut BytesMut)) {
         if !self.streams.contains_key(&stream) {
             return;
@@ -370,12 +376,12 @@ impl Connection {
         };
         let put_message = |out: &mut BytesMut| {
             out.put_u8(0);
-            out.put_u32(u32::try_from(len).expect("an answer has a limit"));
+            out.put_u32(u32::try_from(len).expect("response sizes are bounded"));
             encode(out);
         };
         let bytes = 5 + len;
         let is_short = bytes <= PAYLOAD_BYTES_MAX;
-        let bytes = i64::try_from(bytes).expect("an answer has a limit");
+        let bytes = i64::try_from(bytes).expect("response sizes are bounded");
         if is_short && bytes <= open.window && bytes <= self.window && self.waiting.is_empty() {
             frames::put_header(&mut self.out, 5 + len, kind::DATA, 0, stream);
             put_message(&mut self.out);
@@ -390,14 +396,14 @@ impl Connection {
         }
     }
 
-    /// Answers a call with an error, whose block of headers this is.
+    /// Fails a call with the error encoded in the header block `block`.
     pub fn fail(&mut self, stream: u32, block: &[u8]) {
         if self.streams.remove(&stream).is_some() {
             self.put_headers(stream, flag::END_STREAM, block);
         }
     }
 
-    /// Ends a call whose client does not take its answer.
+    /// Resets a call whose response the client is not reading.
     pub fn reset(&mut self, stream: u32) {
         if self.streams.remove(&stream).is_some() {
             frames::put_number(&mut self.out, kind::RST_STREAM, stream, code::CANCEL);
@@ -410,11 +416,12 @@ impl Connection {
     }
 
     fn count_sent(&mut self, bytes: usize) {
-        self.window -= i64::try_from(bytes).expect("a frame is short");
-        self.unreported += u32::try_from(bytes).expect("a frame is short");
+        self.window -= i64::try_from(bytes).expect("frame lengths are bounded");
+        self.unreported += u32::try_from(bytes).expect("frame lengths are bounded");
     }
 
-    /// Sends hyper's frames that waited for a window, and a part of the first one that does not fit: small windows must do for it, too.
+    /// Sends the held frames from hyper as far as the window allows. The first frame that does not fit is split, so
+    /// that hyper makes progress with small windows too.
     fn send_held(&mut self) {
         while let Some(mut frame) = self.held.pop_front() {
             let bytes = data_bytes(&frame);
@@ -422,7 +429,7 @@ impl Connection {
                 let part = usize::try_from(self.window).unwrap_or(0);
                 if part > 0 {
                     self.held_since = Instant::now();
-                    let header = Header::of(&frame).expect("it is whole");
+                    let header = Header::of(&frame).expect("the frame is complete");
                     let rest = frame.split_off(HEADER_BYTES + part);
                     frames::put(&mut self.out, kind::DATA, 0, header.stream, &frame[HEADER_BYTES..]);
                     self.window = 0;
@@ -444,10 +451,10 @@ impl Connection {
         }
     }
 
-    /// Sends what waits for a window, as far as there is one and the client reads.
+    /// Sends blocked data until the windows are exhausted or the output buffer is full.
     pub fn send_waiting(&mut self) {
         self.send_held();
-        // One frame of each in turn, until no window is left.
+        // Send one frame per stream in round-robin order until no stream can make progress.
         let mut before = None;
         while before != Some(self.out.len()) {
             before = Some(self.out.len());
@@ -460,7 +467,7 @@ impl Connection {
         }
     }
 
-    /// Sends a part of the answer whose turn it is.
+    /// Sends one frame of the next response in round-robin order.
     fn send_next(&mut self) {
         if let Some(stream) = self.waiting.pop_front()
             && self.send_part(stream)
@@ -469,7 +476,7 @@ impl Connection {
         }
     }
 
-    /// Sends a part of an answer. `false`: nothing is left of it.
+    /// Sends up to one frame of a response. Returns whether more data remains.
     fn send_part(&mut self, stream: u32) -> bool {
         let Some(open) = self.streams.get_mut(&stream) else {
             return false;
@@ -481,7 +488,7 @@ impl Connection {
         let part = data.split_to(data.len().min(window).min(PAYLOAD_BYTES_MAX));
         if !part.is_empty() {
             *progress = Instant::now();
-            open.window -= i64::try_from(part.len()).expect("a frame is short");
+            open.window -= i64::try_from(part.len()).expect("frame lengths are bounded");
             let is_whole = data.is_empty();
             frames::put(&mut self.out, kind::DATA, 0, stream, &part);
             self.count_sent(part.len());
@@ -493,20 +500,20 @@ impl Connection {
         true
     }
 
-    /// Looks into what hyper has sent, and passes it on.
+    /// Inspects hyper's output and forwards it to the client.
     pub fn pass_on(&mut self) {
         while self.out.len() <= WAITING_MAX
             && self.held_bytes <= HELD_MAX
             && let Some(len) = whole_frames(&self.from_hyper)
         {
             let mut frame = self.from_hyper.split_to(len);
-            let header = Header::of(&frame).expect("it is whole");
+            let header = Header::of(&frame).expect("the frame is complete");
             let has_end = matches!(header.kind, kind::DATA | kind::HEADERS) && header.has(flag::END_STREAM);
             if has_end || header.kind == kind::RST_STREAM {
                 self.on_ended(header.stream);
             }
             match header.kind {
-                // Hyper made the frames that wait under the old settings: so the client has to get those first.
+                // Held frames were produced under the old settings, so they must precede the acknowledgement.
                 kind::SETTINGS if header.has(flag::ACK) && self.held.is_empty() => {
                     self.out.unsplit(frame);
                     self.on_acknowledged();
@@ -546,11 +553,11 @@ impl Connection {
                 kind::DATA => {
                     self.window -= data_bytes(&frame);
                     self.out.unsplit(frame);
-                    // Hyper may always have more.
+                    // Interleave fast-path responses, which a steady stream from hyper would otherwise starve.
                     self.send_next();
                     continue;
                 }
-                // It names the size of the table itself.
+                // hyper announces the new table size itself.
                 kind::HEADERS => self.smaller_table = None,
                 _ => {}
             }
@@ -558,28 +565,28 @@ impl Connection {
         }
     }
 
-    /// Since when the client has taken nothing of hyper's data that waits for it; `None`: none does.
+    /// Returns the time when the held frames from hyper last made progress, or `None` if there are none.
     pub fn held_since(&self) -> Option<Instant> {
         (!self.held.is_empty()).then_some(self.held_since)
     }
 
-    /// No more calls begin, whatever GOAWAY has said.
+    /// Stops accepting new calls, regardless of the last stream ID in any GOAWAY.
     pub fn take_no_more(&mut self) {
         self.last_allowed = self.last_allowed.min(self.last_taken);
     }
 
-    /// Whether calls are open.
+    /// Returns whether any fast-path call is open.
     pub fn has_calls(&self) -> bool {
         !self.streams.is_empty()
     }
 
-    /// Whether a part of a call's answer waits for the client.
+    /// Returns whether part of the stream's response is blocked on the client.
     pub fn is_waiting(&self, stream: u32) -> bool {
         let open = self.streams.get(&stream);
         open.is_some_and(|open| open.answer.is_some())
     }
 
-    /// The answers that wait for the client, each with the time since when.
+    /// Returns the streams whose responses are blocked on the client, each with the time of its last progress.
     pub fn waiting(&self) -> impl Iterator<Item = (u32, Instant)> {
         let since = |stream: &u32| Some((*stream, self.streams.get(stream)?.answer.as_ref()?.1));
         self.waiting.iter().filter_map(since)

@@ -15,13 +15,13 @@ fn head(path: &str) -> BytesMut {
     block
 }
 
-/// The first frame of a put.
+/// Returns the HEADERS frame of a put.
 fn begin(stream: u32) -> BytesMut {
     let block = head("/mareedb.v1.Kv/Put");
     frame(kind::HEADERS, flag::END_HEADERS, stream, &block)
 }
 
-/// The first frame of a call that hyper serves.
+/// Returns the HEADERS frame of a call that hyper serves.
 fn foreign(stream: u32) -> BytesMut {
     let block = head("/mareedb.v1.Cluster/Status");
     frame(kind::HEADERS, flag::END_HEADERS, stream, &block)
@@ -40,7 +40,7 @@ fn events(connection: &mut Connection, bytes: &[u8]) -> Vec<Event> {
     std::iter::from_fn(|| connection.next_event().unwrap()).collect()
 }
 
-/// What hyper has got.
+/// Drains the bytes that were forwarded to hyper.
 fn passed(connection: &mut Connection) -> BytesMut {
     connection.to_hyper.split()
 }
@@ -53,7 +53,7 @@ fn sent(connection: &mut Connection) -> Vec<(Header, BytesMut)> {
         frame.advance(HEADER_BYTES);
         frames.push((header, frame));
     }
-    assert!(out.is_empty(), "half a frame");
+    assert!(out.is_empty(), "the output ends with a partial frame");
     frames
 }
 
@@ -89,7 +89,7 @@ fn a_put_is_taken_out_and_answered_and_hyper_gets_the_rest() {
     assert_eq!(kinds, [kind::HEADERS, kind::DATA, kind::HEADERS]);
     assert_eq!(frames[1].1[..5], [0, 0, 0, 0, 10]);
     assert!(has_end(&frames, 1) && !connection.has_calls());
-    // What crossed the end of the stream is not hyper's.
+    // Frames that arrive after the stream has closed are not forwarded to hyper.
     let late = [&update(1, 9)[..], &number(kind::RST_STREAM, 1, 8)].concat();
     assert_eq!(events(&mut connection, &late), []);
     assert_eq!(passed(&mut connection), b""[..]);
@@ -102,7 +102,7 @@ fn an_answer_waits_for_both_windows_and_hyper_learns_only_of_its_own_bytes() {
     events(&mut connection, &begin(1));
     answer(&mut connection, 1, LARGE);
     assert_eq!(data_of(&sent(&mut connection), 1), 65_535);
-    // The stream's window alone is not enough, and hyper's data waits, too.
+    // Opening only the stream window is not enough, and hyper's data is blocked too.
     events(&mut connection, &update(1, 1_000_000));
     let hypers = frame(kind::DATA, flag::END_STREAM, 3, &[1; 1000]);
     let ping = frame(6, 0, 0, &[0; 8]);
@@ -110,10 +110,10 @@ fn an_answer_waits_for_both_windows_and_hyper_learns_only_of_its_own_bytes() {
     connection.from_hyper.extend_from_slice(&ping);
     connection.pass_on();
     let frames = sent(&mut connection);
-    assert_eq!(frames.len(), 1, "only what no window holds back");
+    assert_eq!(frames.len(), 1, "only frames exempt from flow control are sent");
     assert_eq!(frames[0].0.kind, 6);
     assert_eq!(events(&mut connection, &update(0, 1_000)), []);
-    assert_eq!(passed(&mut connection), b""[..], "that was for the answer");
+    assert_eq!(passed(&mut connection), b""[..], "the update is credited to the fast path");
     assert_eq!(data_of(&sent(&mut connection), 3), 1_000);
     events(&mut connection, &update(0, 100_000));
     let frames = sent(&mut connection);
@@ -167,7 +167,7 @@ fn a_smaller_window_in_the_settings_holds_answers_back() {
         let entry = [&setting::INITIAL_WINDOW_SIZE.to_be_bytes()[..], &bytes.to_be_bytes()];
         frame(kind::SETTINGS, 0, 0, &entry.concat())
     };
-    // As hyper, which acknowledges settings.
+    // Acknowledge the settings as hyper would.
     let acknowledge = |connection: &mut Connection| {
         let ack = frame(kind::SETTINGS, flag::ACK, 0, &[]);
         connection.from_hyper.extend_from_slice(&ack);
@@ -180,7 +180,7 @@ fn a_smaller_window_in_the_settings_holds_answers_back() {
     assert_eq!(data_of(&sent(&mut connection), 1), 10);
     assert_eq!(connection.waiting().count(), 1);
     events(&mut connection, &window(25));
-    assert!(sent(&mut connection).is_empty(), "the client does not take it yet");
+    assert!(sent(&mut connection).is_empty(), "the new window is not acknowledged yet");
     acknowledge(&mut connection);
     let frames = sent(&mut connection);
     assert_eq!(frames[0].0.kind, kind::SETTINGS);
@@ -188,8 +188,7 @@ fn a_smaller_window_in_the_settings_holds_answers_back() {
     assert_eq!(connection.waiting().count(), 0);
 }
 
-/// A client sends again what a GOAWAY does not cover: a call that was taken here must not take effect twice.
-/// Otherwise it would take data that was sent under the old ones for a fault.
+/// Otherwise the client would treat data sent under the old settings as a protocol error.
 #[test]
 fn a_client_gets_what_was_sent_before_its_settings_were_acknowledged_first() {
     let mut connection = Connection::default();
@@ -203,7 +202,7 @@ fn a_client_gets_what_was_sent_before_its_settings_were_acknowledged_first() {
     connection.from_hyper.extend_from_slice(&data);
     connection.from_hyper.extend_from_slice(&acknowledged);
     connection.pass_on();
-    assert!(sent(&mut connection).is_empty(), "there is no window");
+    assert!(sent(&mut connection).is_empty(), "the window is exhausted");
     assert_eq!(connection.stream_window, WINDOW);
     events(&mut connection, &update(0, 1_000));
     let kinds: Vec<_> = sent(&mut connection).iter().map(|(header, _)| header.kind).collect();
@@ -211,6 +210,7 @@ fn a_client_gets_what_was_sent_before_its_settings_were_acknowledged_first() {
     assert_eq!((connection.stream_window, connection.held_bytes), (0, 0));
 }
 
+/// A client retries the calls that a GOAWAY does not cover, and an intercepted call must not take effect twice.
 #[test]
 fn once_2_a_goaway_covers_the_calls_that_hyper_does_not_know() {
     let mut connection = Connection::default();
@@ -223,7 +223,7 @@ fn once_2_a_goaway_covers_the_calls_that_hyper_does_not_know() {
         assert_eq!((&payload[..]).get_u32(), told);
     }
     assert_eq!(events(&mut connection, &begin(7)), []);
-    assert!(sent(&mut connection).is_empty(), "the client asks elsewhere");
+    assert!(sent(&mut connection).is_empty(), "a call after the GOAWAY gets no response");
     answer(&mut connection, 5, 1);
     assert!(has_end(&sent(&mut connection), 5));
 }
@@ -272,7 +272,7 @@ fn more_calls_than_allowed_are_refused_and_trailers_end_a_body() {
     };
     let end = events(&mut connection, &trailers(b"\x00\x01a\x01b"));
     assert!(matches!(end[..], [Event::Body { is_end: true, .. }]));
-    // These change the table, which hyper has.
+    // These trailers modify the dynamic table, which hyper owns.
     let changes = trailers(b"\x40\x01a\x01b");
     connection.from_client.extend_from_slice(&changes);
     assert!(connection.next_event().is_err());
@@ -295,7 +295,7 @@ fn a_stream_of_hypers_that_lasts_stays_its_own() {
     assert_eq!(passed(&mut connection), update(1, 9));
 }
 
-/// RFC 7541, 4.2: the first block after the acknowledgement names the smaller size.
+/// RFC 7541, 4.2: the first block after the acknowledgement announces the reduced size.
 #[test]
 fn a_smaller_table_of_the_clients_is_named_once() {
     let mut connection = Connection::default();
@@ -343,7 +343,8 @@ fn any_frame() -> impl Strategy<Value = BytesMut> {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(400))]
 
-    /// Whatever either side sends, in whatever pieces: no panic, whole frames, and no more data than the client's windows allow.
+    /// For any input from either side, in any chunking, the connection does not panic, emits only complete frames and
+    /// respects the client's window.
     #[test]
     fn hostile_frames_never_panic_and_no_window_is_exceeded(
         frames in prop::collection::vec((any_frame(), any::<bool>(), 0..200_000usize), 0..60),
@@ -353,7 +354,7 @@ proptest! {
         let mut window = WINDOW;
         for (mut frame, is_hypers, len) in frames {
             if is_hypers {
-                // Its headers are whole.
+                // hyper always completes its header blocks.
                 frame[4] |= flag::END_HEADERS;
                 connection.from_hyper.extend_from_slice(&frame);
                 connection.pass_on();

@@ -1,7 +1,7 @@
-//! The gateway daemon: every byte from and to the network.
+//! The gateway daemon, which handles all of a node's network traffic.
 //!
-//! Deliberately absent: the data directory. What must survive this process is with the client (an idempotency key), in the
-//! state machine (sessions), or with consensusd.
+//! gatewayd deliberately does not use the data directory. State that must survive its restart is held by the client
+//! (idempotency keys), the state machine (sessions) or consensusd.
 
 pub mod auth;
 pub mod console;
@@ -45,9 +45,9 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep_until};
 
-/// Longest time between two turns of the main loop, and so between two heartbeats.
+/// Maximum time between iterations of the main loop, and therefore between heartbeats.
 const TICK: Duration = Duration::from_millis(40);
-/// How often calls are forgotten whose time is over.
+/// Interval at which expired calls are dropped.
 const TIDY_INTERVAL_US: u64 = 250_000;
 
 fn listener(fd: OwnedFd) -> Result<TcpListener, DaemonError> {
@@ -58,10 +58,10 @@ fn listener(fd: OwnedFd) -> Result<TcpListener, DaemonError> {
         .map_err(DaemonError::with(ExitCode::Failed))
 }
 
-/// Runs gatewayd until SIGTERM has ended all connections.
+/// Runs gatewayd until it has received SIGTERM and all connections have closed.
 ///
 /// # Errors
-/// What ended it before.
+/// Returns an error if startup or the main loop fails.
 pub async fn run(mut inheritance: Inheritance, config: Config, manual: rest::Manual) -> Result<(), DaemonError> {
     let listeners = inheritance
         .listeners()
@@ -102,7 +102,7 @@ pub async fn run(mut inheritance: Inheritance, config: Config, manual: rest::Man
         storage: inheritance.peer_board(Role::Storage),
     });
     let samples = inheritance.samples().ok_or_else(|| {
-        let what = "no memory for samples was inherited";
+        let what = "no shared memory for samples was inherited";
         DaemonError::Failed(ExitCode::Internal, what.into())
     })?;
     let vitals = Vitals::new(router.clone(), boards.clone(), samples);
@@ -156,7 +156,7 @@ pub async fn run(mut inheritance: Inheritance, config: Config, manual: rest::Man
     ended
 }
 
-/// The main loop: moves messages, beats, handles signals. Ends when all connections have.
+/// Moves messages, publishes heartbeats and handles signals. Returns once all connections have closed at shutdown.
 async fn main_loop(
     mut pump: Pump,
     bell: Bell,
@@ -166,7 +166,7 @@ async fn main_loop(
     stop: tokio::sync::watch::Sender<bool>,
     mut serving: tokio::task::JoinHandle<()>,
 ) -> Result<(), DaemonError> {
-    // SAFETY: the bell owns its descriptor and neither replaces nor closes it while `AsyncFd` owns the bell.
+    // SAFETY: the doorbell owns its descriptor and neither replaces nor closes it while `AsyncFd` owns the doorbell.
     let bell = unsafe { AsyncFd::register_with_interest(bell, Interest::READABLE) }
         .map_err(DaemonError::with(ExitCode::Failed))?;
     let mut terminate = signal(SignalKind::terminate()).map_err(DaemonError::with(ExitCode::Failed))?;
@@ -193,11 +193,13 @@ async fn main_loop(
             pump.calls.forget_late();
             tidy_at_us = awake_us + TIDY_INTERVAL_US;
         }
-        // ONCE-2: connections that come after a stop wait for the next gatewayd, which counts from here.
+        // ONCE-2: connections that arrive after the stop are queued for the next gatewayd, which measures their wait
+        // from this timestamp.
         if !*stop.borrow() {
             board.set(Gauge::AwakeUs, awake_us);
         }
-        // Ready once there is a status to serve: a node that waits for others must not look dead to systemd.
+        // Report readiness as soon as there is a status to serve. A node that is waiting for its peers must not appear
+        // dead to systemd.
         board.set(Gauge::Ready, u64::from(router.view().is_some() && !is_drained));
         let not_ready_reason = router.not_ready_reason();
         if last_reason.as_ref() != Some(&not_ready_reason) {
@@ -215,19 +217,19 @@ async fn main_loop(
                 ready.clear_ready();
             }
             () = wake.notified() => {}
-            // Counted from the last turn, whatever has caused that.
+            // The timer restarts on every iteration, whatever triggered it.
             () = tokio::time::sleep(TICK) => {}
-            // Begins the drain. SIGTERM comes once the board shows that the drain is over.
+            // Start draining. SIGTERM follows once the status page shows that the drain is complete.
             _ = drain_signal.recv() => {
                 let drain = if router.shutdown.begin_drain() { drain } else { Duration::ZERO };
-                tracing::info!(drain_ms = drain.as_millis(), "stopping: /readyz says so");
+                tracing::info!(drain_ms = drain.as_millis(), "stopping: /readyz now reports not ready");
                 drain_ends = Some(Instant::now() + drain);
             }
             () = sleep_until(drain_ends.unwrap_or_else(Instant::now)), if drain_ends.is_some() => {
                 (drain_ends, is_drained) = (None, true);
             }
             _ = terminate.recv() => {
-                tracing::info!("stopping: no new connections, what is in flight ends");
+                tracing::info!("stopping: accepting no new connections, finishing requests in flight");
                 router.shutdown.stop();
                 stop.send_replace(true);
             }

@@ -5,7 +5,7 @@ use mareedb_ipc::wire::NodeId;
 use mareedb_ipc::wire::tamperlock::ChainView;
 use mareedb_ipc::wire::view::{ClusterView, GroupView, MemberView};
 
-/// The name of a node, also of one that has left.
+/// Returns a node's name, falling back to its id if it has left the cluster.
 pub(crate) fn node_name(view: &ClusterView, node: NodeId) -> String {
     match view.member(node) {
         Some(member) => bounded(&member.name),
@@ -14,14 +14,14 @@ pub(crate) fn node_name(view: &ClusterView, node: NodeId) -> String {
     }
 }
 
-/// How many of a group's voters are `able`, and how many make its quorum.
+/// Returns the number of a group's voters that satisfy `predicate`, and the size of its quorum.
 pub(crate) fn able_voters(view: &ClusterView, group: &GroupView, able: impl Fn(&MemberView) -> bool) -> (usize, usize) {
     let voters = || group.replicas.iter().filter(|(.., votes)| *votes);
     let quorum = view.bft.as_ref().map_or(voters().count() / 2 + 1, |bft| bft.quorum);
     (voters().filter(|(_, node, _)| view.member(*node).is_some_and(&able)).count(), quorum)
 }
 
-/// Whether a node's copy is in quarantine, as it has told last.
+/// Returns whether a node last reported its replica as quarantined.
 pub(crate) fn is_quarantined(chain: &ChainView, node: NodeId) -> bool {
     let mut replicas = chain.replicas.iter();
     replicas.any(|replica| replica.node == node && replica.standing.quarantine.is_some())

@@ -1,4 +1,5 @@
-//! gatewayd's ends of the rings: the pump that moves messages, and calls that are sent again when their server has restarted.
+//! Communication with the node's other daemons: the pump that moves messages over the rings, and calls that are resent
+//! when the daemon serving them restarts.
 
 mod pump;
 
@@ -25,27 +26,27 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use tokio::sync::{oneshot, watch};
 use tokio::time::Instant;
 
-/// Calls to consensusd and to the readers.
+/// Client for calls to consensusd and to storaged's readers.
 pub struct Calls {
     next_call: AtomicU64,
     consensus: OpenCalls<ToConsensus, ConsensusReply>,
     client: Arc<Outbox>,
-    /// The last [`ToConsensus::Found`].
+    /// The most recent [`ToConsensus::Found`].
     found: Mutex<Option<ToConsensus>>,
     readers: Vec<Reader>,
     view: watch::Sender<Option<Arc<ClusterView>>>,
-    /// The last [`FromConsensus::Appends`].
+    /// The most recent [`FromConsensus::Appends`].
     appends: Mutex<Vec<(NodeId, Counted)>>,
-    /// What [`FromConsensus::Chains`] has told, in the order of the groups.
+    /// The chains reported by [`FromConsensus::Chains`], sorted by group.
     chains: Mutex<Arc<Vec<ChainView>>>,
 }
 
-/// What came of a proposal.
+/// The result of a proposal.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Written {
     /// The encoded outcome.
     pub result: Result<Bytes, ConsensusError>,
-    /// What its steps took, if that is known.
+    /// The duration of each step of the write, if known.
     pub steps: Option<WriteSteps>,
 }
 
@@ -62,27 +63,27 @@ struct Reader {
 
 type ReadResult = Result<ReadResponse, ReadError>;
 
-/// Calls without an answer, by number.
+/// Calls that await a response, by call number.
 type OpenCalls<M, T> = Mutex<BTreeMap<u64, OpenCall<M, T>>>;
 
-/// A call without an answer: `M` was sent, `T` is awaited.
+/// A call that has sent a message `M` and awaits a response `T`.
 struct OpenCall<M, T> {
     message: M,
     waiter: Waiter<T>,
     sent: Sent,
 }
 
-/// Who waits for an answer.
+/// The recipient of a call's response.
 enum Waiter<T> {
     Task(oneshot::Sender<(T, Sent)>),
-    /// Takes the answer at once. The call is forgotten at that time.
+    /// A callback that is invoked inline with the response, and the deadline at which the call expires.
     Function(Box<dyn FnOnce(T, Sent) + Send>, Instant),
 }
 
 impl<T> Waiter<T> {
     fn answer(self, answer: T, sent: Sent) {
         match self {
-            // The task may have ended.
+            // The task may have been cancelled.
             Waiter::Task(task) => drop(task.send((answer, sent))),
             Waiter::Function(function, _) => function(answer, sent),
         }
@@ -92,7 +93,7 @@ impl<T> Waiter<T> {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Sent {
     Once,
-    /// Also to a daemon that has ended, and may have carried it out.
+    /// The call was also sent to a daemon that has since exited and may have executed it.
     Again,
 }
 
@@ -100,12 +101,13 @@ impl<M: Serialize, T> OpenCall<M, T> {
     /// Sends the call to a restarted daemon.
     fn resend(&mut self, outbox: &Outbox) {
         self.sent = Sent::Again;
-        // The outbox took it before, and has taken all that are open.
+        // The outbox has accepted this call before, as it has every pending call.
         let _ = outbox.push(&self.message);
     }
 }
 
-/// Sends a call and adds it to the open ones, unless too much waits for the ring: then the waiter comes back.
+/// Sends a call and registers it as pending. Returns the waiter with an error if the outbox is full or the message is
+/// too large.
 fn send_call<M: Serialize, T>(
     open: &OpenCalls<M, T>,
     outbox: &Outbox,
@@ -113,7 +115,7 @@ fn send_call<M: Serialize, T>(
     message: M,
     waiter: Waiter<T>,
 ) -> Result<(), (ConsensusError, Waiter<T>)> {
-    // Held over the push: no answer comes before the call is in the table.
+    // The lock is held across the push so that the response cannot be handled before the call is in the table.
     let mut open = open.lock();
     if let Err(refusal) = outbox.try_push(&message) {
         let error = match refusal {
@@ -127,7 +129,7 @@ fn send_call<M: Serialize, T>(
     Ok(())
 }
 
-/// [`send_call`] for a task. Returns where the answer comes.
+/// Sends a call with [`send_call`] and returns a receiver for its response.
 fn send_task_call<M: Serialize, T>(
     open: &OpenCalls<M, T>,
     outbox: &Outbox,
@@ -149,11 +151,12 @@ enum ConsensusReply {
 }
 
 impl ConsensusReply {
-    /// The result of a proposal.
+    /// Converts the reply into the result of a proposal.
     fn into_proposed(self, sent: Sent) -> Written {
         match (self, sent) {
             (ConsensusReply::Proposed(written), Sent::Once) => written,
-            // The consensusd before the restart may have proposed it: a refusal, or an unknown session, says nothing about that.
+            // consensusd may have proposed the command before it restarted. Neither a rejection nor an unknown session
+            // rules that out.
             (ConsensusReply::Proposed(written), Sent::Again) => match &written.result {
                 Ok(outcome) => match decode(outcome) {
                     Ok(Outcome::SessionUnknown) => ConsensusError::Uncertain.into(),
@@ -167,11 +170,11 @@ impl ConsensusReply {
 }
 
 impl Calls {
-    /// Calls over these outboxes, one for each reader.
+    /// Creates a client that uses one outbox for consensusd and one for each reader.
     pub fn new(client: Arc<Outbox>, readers: Vec<Arc<Outbox>>) -> Arc<Calls> {
         Arc::new(Calls {
-            // Random, so that late answers to the previous gatewayd match no call.
-            next_call: AtomicU64::new(u64::try_from(RandomId::draw().0 >> 65).expect("63 bits")),
+            // Start at a random number so that late responses to the previous gatewayd match no call.
+            next_call: AtomicU64::new(u64::try_from(RandomId::draw().0 >> 65).expect("63 bits fit in a u64")),
             consensus: Mutex::default(),
             client,
             found: Mutex::default(),
@@ -182,26 +185,26 @@ impl Calls {
         })
     }
 
-    /// The cluster as consensusd has reported it last; `None` until it has.
+    /// Returns the latest cluster view from consensusd, or `None` if it has not reported one yet.
     pub fn view(&self) -> Option<Arc<ClusterView>> {
         self.view.borrow().clone()
     }
 
-    /// Notifies of each new view.
+    /// Subscribes to changes of the cluster view.
     pub fn watch_view(&self) -> watch::Receiver<Option<Arc<ClusterView>>> {
         self.view.subscribe()
     }
 
-    /// Tells consensusd, and each later run of it, where nodes are discovered now.
+    /// Sends the addresses of discovered nodes to consensusd, now and after each of its restarts.
     ///
-    /// `elsewhere`: where nodes of other clusters are.
+    /// `elsewhere` lists the addresses of nodes that belong to other clusters.
     pub fn set_found(&self, addrs: Vec<String>, elsewhere: Vec<String>) {
         let mut found = self.found.lock();
-        // It always fits: these are a few addresses.
+        // The message holds only a few addresses, so it always fits.
         let _ = self.client.push(found.insert(ToConsensus::Found { addrs, elsewhere }));
     }
 
-    /// Calls consensusd. After any error but `Uncertain` the call was not sent.
+    /// Calls consensusd. Any error other than `Uncertain` means that the call was not sent.
     async fn call_consensus(
         &self,
         make: impl FnOnce(u64) -> ToConsensus,
@@ -211,17 +214,17 @@ impl Calls {
         let _remove = OnDrop(|| {
             self.consensus.lock().remove(&call);
         });
-        // The sender lives in the table as long as this future.
+        // The sender stays in the table for the lifetime of this future.
         answer.await.map_err(|_| ConsensusError::Uncertain)
     }
 
-    /// How long the followers of this node took to have appends on their disks, the way there and back included.
+    /// Returns the time that each follower of this node took to persist appends, including the network round trip.
     pub fn appends(&self) -> Vec<(NodeId, Counted)> {
         self.appends.lock().clone()
     }
 
-    /// Proposes a command on this node, at the latest at `until`. Sent again when consensusd restarts. Cancelling drops the answer, not the
-    /// proposal.
+    /// Proposes a command on this node no later than `until`. The call is resent if consensusd restarts. Cancelling the
+    /// future discards the response but does not withdraw the proposal.
     pub async fn propose(&self, group: GroupId, command: Bytes, until: Until) -> Written {
         let answer = self.call_consensus(|call| ToConsensus::Propose { call, group, command, until });
         match answer.await {
@@ -230,7 +233,8 @@ impl Calls {
         }
     }
 
-    /// [`Calls::propose`] for another node: `then` gets the result, or nothing if there is none at `late_at`. No task waits for it.
+    /// Proposes a command on behalf of another node. Unlike [`Calls::propose`], this needs no waiting task: `then` is
+    /// called with the result, or dropped if there is none by `deadline`.
     pub fn propose_then(
         &self,
         group: GroupId,
@@ -248,18 +252,18 @@ impl Calls {
         }
     }
 
-    /// Forgets calls of [`Calls::propose_then`] whose time is over.
+    /// Drops the [`Calls::propose_then`] calls whose deadline has passed.
     pub fn forget_late(&self) {
         let now = Instant::now();
         let is_late =
             |open: &mut OpenCall<_, _>| matches!(&open.waiter, Waiter::Function(_, late_at) if *late_at <= now);
         let mut open = self.consensus.lock();
         let late: Vec<_> = open.extract_if(.., |_, open| is_late(open)).collect();
-        // A function may hold what its end wakes.
+        // Release the lock first, because dropping a callback may wake other tasks.
         drop((open, late));
     }
 
-    /// A read index of a group that this node leads.
+    /// Requests a read index for a group that this node leads.
     ///
     /// # Errors
     /// See [`ConsensusError`].
@@ -271,7 +275,7 @@ impl Calls {
         }
     }
 
-    /// An administrative request, such as a transfer of leadership.
+    /// Sends an administrative request, such as a leadership transfer.
     ///
     /// # Errors
     /// See [`ConsensusError`].
@@ -283,7 +287,7 @@ impl Calls {
         }
     }
 
-    /// Asks consensusd to change the members.
+    /// Requests a membership change from consensusd.
     ///
     /// # Errors
     /// See [`MembersError`].
@@ -292,18 +296,18 @@ impl Calls {
         match answer.await {
             Ok((ConsensusReply::Members(reply), _)) => reply,
             Ok(_) | Err(_) => {
-                let why = "consensusd does not answer";
+                let why = "consensusd is not responding";
                 Err(MembersError::new(RefusalKind::NotReady, why, ""))
             }
         }
     }
 
-    /// The groups that have a chain, as consensusd has reported them last.
+    /// Returns the latest chain state that consensusd reported for each group that has a chain.
     pub fn chains(&self) -> Arc<Vec<ChainView>> {
         self.chains.lock().clone()
     }
 
-    /// Asks consensusd about a group's chain, or gives it an order. Sent again when consensusd restarts.
+    /// Sends consensusd a query or command for a group's chain. The call is resent if consensusd restarts.
     ///
     /// # Errors
     /// See [`ChainError`].
@@ -312,11 +316,11 @@ impl Calls {
         match answer.await {
             Ok((ConsensusReply::Chain(result), _)) => result.map(|reply| *reply),
             Err(ConsensusError::Overloaded) => Err(ChainError::Overloaded),
-            Ok(_) | Err(_) => Err(ChainError::NotReady("consensusd does not answer".into())),
+            Ok(_) | Err(_) => Err(ChainError::NotReady("consensusd is not responding".into())),
         }
     }
 
-    /// Asks consensusd for an attested read.
+    /// Requests an attested read from consensusd.
     ///
     /// # Errors
     /// See [`ChainError`].
@@ -324,22 +328,23 @@ impl Calls {
         match self.call_consensus(|call| ToConsensus::Attest { call, key, nonce }).await {
             Ok((ConsensusReply::Attested(result), _)) => result.map(|attested| *attested),
             Err(ConsensusError::Overloaded) => Err(ChainError::Overloaded),
-            Ok(_) | Err(_) => Err(ChainError::NotReady("consensusd does not answer".into())),
+            Ok(_) | Err(_) => Err(ChainError::NotReady("consensusd is not responding".into())),
         }
     }
 
-    /// Calls one of this node's readers, which skips the call after `until`. The caller limits its own wait.
+    /// Reads from one of this node's readers, which skips the call after `until`. The caller must enforce its own
+    /// timeout.
     ///
     /// # Errors
-    /// `Overloaded`: too many calls wait. The reader's own errors are in the inner result.
+    /// Returns `Overloaded` if too many calls are queued. The reader's errors are in the inner result.
     pub async fn read(&self, read: ReadRequest, until: Instant) -> Result<ReadResult, ConsensusError> {
         self.read_keys(read, until, false).await
     }
 
-    /// As [`Calls::read`], once the revision that is asked for is applied here.
+    /// Reads like [`Calls::read`], but first waits until this node has applied the requested revision.
     ///
     /// # Errors
-    /// As [`Calls::read`].
+    /// See [`Calls::read`].
     pub async fn read_when_applied(&self, read: ReadRequest, until: Instant) -> Result<ReadResult, ConsensusError> {
         self.read_keys(read, until, true).await
     }
@@ -356,10 +361,11 @@ impl Calls {
         }
     }
 
-    /// Asks one of this node's readers, as [`Calls::read`] does. `waits`: for a change, if there is none yet.
+    /// Sends a local query to one of this node's readers. If `waits` is set and there is no change yet, the reader
+    /// waits for one.
     ///
     /// # Errors
-    /// As [`Calls::read`].
+    /// See [`Calls::read`].
     pub async fn inquire(
         &self,
         inquiry: Inquiry,
@@ -380,7 +386,7 @@ impl Calls {
     ) -> Result<Option<ReadReply>, ConsensusError> {
         let call = self.next_call.fetch_add(1, Ordering::Relaxed);
         let readers = self.readers.len() as u64;
-        let at = usize::try_from(call % readers).expect("few readers");
+        let at = usize::try_from(call % readers).expect("the reader index fits in a usize");
         let reader = &self.readers[at];
         let wait = until.saturating_duration_since(Instant::now());
         let message = SentReadCall::now(ReadCall {
@@ -400,7 +406,8 @@ impl Calls {
         match message {
             FromConsensus::Hello { attachment } => {
                 tracing::info!(attachment, "consensusd is up");
-                // A restarted consensusd knows no open call. The state machine applies a repeated command once.
+                // A restarted consensusd has lost all pending calls. Resending is safe because the state machine
+                // deduplicates commands.
                 peers.announce_streams();
                 if let Some(found) = &*self.found.lock() {
                     let _ = self.client.push(found);
@@ -478,11 +485,11 @@ impl Calls {
     }
 }
 
-/// The status boards of other processes.
+/// The status pages of the node's other processes.
 pub struct Boards {
-    /// The supervisor's: node, daemons, rings.
+    /// The supervisor's page, which covers the node, its daemons and the rings.
     pub supervisor: BoardReader,
-    /// storaged's: disk, log, digests.
+    /// storaged's page, which covers the disk, the log and the digests.
     pub storage: BoardReader,
 }
 

@@ -7,26 +7,26 @@ use mareedb_ipc::wire::peer::{PeerOut, Way};
 use mareedb_ipc::{Outbox, Receiver, RingError, Sender};
 use std::sync::Arc;
 
-/// Messages taken from one ring before others have their turn, ...
+/// Maximum number of messages to consume from one ring before moving to the next.
 const BATCH: usize = 256;
-/// ... or fewer when they have so many bytes: pages of megabytes come as fast as they are taken.
+/// A batch also ends once it exceeds this size, because multi-megabyte pages can arrive as fast as they are consumed.
 const BATCH_BYTES: u64 = 1 << 20;
 
 /// gatewayd's ends of all rings.
 pub struct Lanes {
     /// Calls to consensusd.
     pub to_client: Sender,
-    /// Answers, and the state of the cluster.
+    /// Responses and cluster state from consensusd.
     pub from_client: Receiver,
-    /// Frames of peers, and events of streams.
+    /// Frames received from peers, and stream events.
     pub to_peer: Sender,
-    /// Frames for peers.
+    /// Frames to send to peers.
     pub from_peer: Receiver,
-    /// Snapshots and appends of peers.
+    /// Snapshots and appends received from peers.
     pub to_bulk: Sender,
-    /// Snapshots and appends for peers.
+    /// Snapshots and appends to send to peers.
     pub from_bulk: Receiver,
-    /// To and from each reader of storaged.
+    /// The rings to and from each of storaged's readers.
     pub readers: Vec<(Sender, Receiver)>,
 }
 
@@ -34,17 +34,17 @@ pub struct Lanes {
 pub struct Pump {
     /// gatewayd's ends of all rings.
     pub lanes: Lanes,
-    /// Takes answers and views.
+    /// Handles responses and cluster views.
     pub calls: Arc<Calls>,
-    /// Takes frames for peers.
+    /// Sends frames to peers.
     pub peers: Arc<Peers>,
-    /// Messages that wait for `lanes.to_client`.
+    /// Messages queued for `channels.to_client`.
     pub client: Arc<Outbox>,
-    /// Messages that wait for `lanes.to_peer`.
+    /// Messages queued for `channels.to_peer`.
     pub peer: Arc<Outbox>,
-    /// Messages that wait for `lanes.to_bulk`.
+    /// Messages queued for `channels.to_bulk`.
     pub bulk: Arc<Outbox>,
-    /// Calls that wait for `lanes.readers`.
+    /// Calls queued for `channels.readers`.
     pub readers: Vec<Arc<Outbox>>,
 }
 
@@ -56,10 +56,11 @@ impl Pump {
         let _ = self.client.push(&hello);
     }
 
-    /// Moves a batch from each ring. `true`: nothing is left until a doorbell or a task wakes the loop.
+    /// Moves one batch of messages per ring. Returns `true` if there is no more work until a doorbell or a task wakes
+    /// the loop.
     ///
     /// # Errors
-    /// A ring is corrupt.
+    /// Returns an error if a ring is corrupt.
     pub fn turn(&mut self) -> Result<bool, RingError> {
         let mut quiet = true;
         quiet &= receive_batch(&mut self.lanes.from_peer, |message: PeerOut| {
@@ -91,7 +92,7 @@ impl Pump {
     }
 }
 
-/// Takes a batch of messages from a ring. `true`: none is left.
+/// Consumes a batch of messages from a ring. Returns `true` if the ring is now empty.
 fn receive_batch<T: serde::de::DeserializeOwned>(
     receiver: &mut Receiver,
     mut take: impl FnMut(T),

@@ -1,4 +1,4 @@
-//! Calls over real rings, with the test as consensusd and as a reader, which end and start again.
+//! Tests calls over real rings. The tests act as consensusd and as a reader, and simulate restarts.
 
 use super::*;
 use crate::peer::deliver;
@@ -9,7 +9,7 @@ use mareedb_ipc::wire::{FIRST_DATA_GROUP, encode};
 use mareedb_ipc::{Inheritance, Lane, Receiver, Role, Sender};
 use std::time::Duration;
 
-/// A proposal with this limit is never late.
+/// A proposal deadline that never expires.
 const NEVER: Until = Until(u64::MAX);
 
 pub(crate) fn later() -> Instant {
@@ -41,14 +41,14 @@ pub(crate) fn gateway(node: &NodeInProcess) -> Pump {
     }
 }
 
-/// The test as consensusd.
+/// A fake consensusd, driven by the test.
 pub(crate) struct Consensus {
     sender: Sender,
     receiver: Receiver,
 }
 
 impl Consensus {
-    /// Attaches to the rings, and announces itself.
+    /// Attaches to the rings and sends a hello.
     pub(crate) fn new(node: &NodeInProcess) -> Consensus {
         let mut own: Inheritance = node.attach(Role::Consensus);
         let mut consensus = Consensus {
@@ -60,16 +60,16 @@ impl Consensus {
         consensus
     }
     pub(crate) fn send(&mut self, message: &FromConsensus) {
-        self.sender.try_send(message).unwrap().expect("room for a message");
+        self.sender.try_send(message).unwrap().expect("the ring has free space");
         self.sender.publish();
     }
-    /// The next message of gatewayd.
+    /// Receives the next message from gatewayd.
     pub(crate) fn receive(&mut self) -> Option<ToConsensus> {
         let (message, end) = self.receiver.try_recv::<ToConsensus>().unwrap()?;
         self.receiver.release(end);
         Some(message)
     }
-    /// The number of the next proposal.
+    /// Returns the call number of the next proposal.
     fn next_proposal(&mut self) -> Option<u64> {
         match self.receive()? {
             ToConsensus::Propose { call, .. } => Some(call),
@@ -78,7 +78,7 @@ impl Consensus {
     }
 }
 
-/// Proposes for another node. The receiver fails once the call is forgotten.
+/// Proposes on behalf of another node. The receiver fails once the call is dropped.
 fn propose_for_peer(calls: &Calls, late_at: Instant) -> oneshot::Receiver<Result<Bytes, ConsensusError>> {
     let (sender, receiver) = oneshot::channel();
     let command = Bytes::from_static(b"command");
@@ -88,8 +88,8 @@ fn propose_for_peer(calls: &Calls, late_at: Instant) -> oneshot::Receiver<Result
     receiver
 }
 
-/// The results of two proposals, for a client and for another node, that the first consensusd has taken before it ended, and the second one
-/// answers like this.
+/// Makes one proposal for a client and one for a peer, and restarts consensusd after it has received both. The new
+/// consensusd replies with `response`. Returns the result, which must be the same for both proposals.
 async fn proposed_twice(answer: Result<Bytes, ConsensusError>) -> Result<Bytes, ConsensusError> {
     let node = NodeInProcess::small("{}");
     let mut pump = gateway(&node);
@@ -116,7 +116,7 @@ async fn proposed_twice(answer: Result<Bytes, ConsensusError>) -> Result<Bytes, 
     result
 }
 
-/// A node that waits no more must not keep others from calling.
+/// Calls that a peer has abandoned must not block other callers.
 #[tokio::test]
 async fn a_proposal_for_another_node_is_forgotten_when_its_time_is_over() {
     let node = NodeInProcess::small("{}");
@@ -193,7 +193,7 @@ async fn an_answer_to_the_previous_gatewayd_is_ignored() {
     for (call, index) in [(before, 1), (now, 2)] {
         let result = Ok(reply(index));
         let message = ReadReply::Reply { call, result };
-        sender.try_send(&message).unwrap().expect("room");
+        sender.try_send(&message).unwrap().expect("the ring has free space");
     }
     sender.publish();
     pump.turn().unwrap();
@@ -245,7 +245,7 @@ async fn calls_beyond_the_capacity_are_refused_and_the_others_are_sent() {
         min_index: 0,
         query: Query::Get { key: Bytes::from(vec![b'k'; 4 << 10]), revision: None },
     };
-    // Nobody takes anything from the ring, and callers give up at once.
+    // Nothing consumes the ring, and each caller gives up immediately.
     let mut taken = 0;
     loop {
         let call = calls.read(read(), Instant::now() + Duration::from_millis(1));
@@ -256,7 +256,7 @@ async fn calls_beyond_the_capacity_are_refused_and_the_others_are_sent() {
                 break;
             }
         }
-        assert!(taken < 10_000, "what waits has no bound");
+        assert!(taken < 10_000, "the queue is unbounded");
     }
     let command = Bytes::from(vec![0; 64 << 10]);
     let mut proposals = Vec::new();
@@ -269,7 +269,7 @@ async fn calls_beyond_the_capacity_are_refused_and_the_others_are_sent() {
                 break;
             }
         }
-        assert!(proposals.len() < 1_000, "what waits has no bound");
+        assert!(proposals.len() < 1_000, "the queue is unbounded");
     }
     assert!(taken > 100 && proposals.len() > 10);
     let mut storage = node.attach(Role::Storage);
@@ -295,7 +295,7 @@ async fn a_call_without_a_stream_fails_as_not_sent() {
     let node = NodeInProcess::small("{}");
     let peers = gateway(&node).peers;
     let target = Target {
-        // Nobody listens there.
+        // Nothing listens on this port.
         addr: "127.0.0.1:1".into(),
         node: None,
         member: None,

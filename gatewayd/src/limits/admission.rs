@@ -1,34 +1,38 @@
-//! Admission control: how many requests are in flight at once. Never more than memory allows, and fewer when even the quickest waits long.
+//! Admission control, which limits the number of requests in flight. The limit never exceeds what memory allows, and it
+//! falls when even the fastest requests are slow.
 //!
-//! A standing queue makes all requests wait and serves none sooner. It shows in the *shortest* latency of a window: in a burst some
-//! requests are still quick, in a standing queue none is (the idea of CoDel, RFC 8289). Then the limit falls. It rises again once it is
-//! reached and the queue is gone, and with the time in which few requests are there, or none: an overload that is over must not cost a later burst
-//! anything. Which latency is long depends on disks and distances, so it is measured: several times that under light
-//! load.
+//! A standing queue delays every request without improving throughput. As in CoDel (RFC 8289), it is detected by the
+//! *minimum* latency in a window: some requests are still fast during a burst, but none is behind a standing queue.
+//!
+//! The limit falls while there is a queue. It rises when it is reached without a queue, and also over time while few or
+//! no requests are in flight, so that a past overload does not penalise a later burst. Normal latency depends on disks
+//! and network distance, so the threshold is a multiple of the latency measured under light load.
 
 use parking_lot::Mutex;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
-/// Time over which the shortest latency is taken.
+/// Period over which the minimum latency is measured.
 const WINDOW: Duration = Duration::from_millis(100);
-/// Windows in a row with a long shortest latency that make a queue. In fewer a disk may have stalled, as it does while files are merged.
+/// Number of consecutive slow windows that indicate a queue. Fewer may be just a disk stall, as happens during
+/// compaction.
 const QUEUE_WINDOWS: u32 = 3;
-/// The lowest limit: enough requests to fill the batches of a node and its disk. Fewer are no queue, even if a slow disk makes all of them wait.
+/// The lowest limit, which admits enough requests to fill the batches of a node and its disk. Fewer requests never
+/// count as a queue, even if a slow disk delays all of them.
 const LIMIT_MIN: usize = 256;
-/// With fewer requests in flight the load is light.
+/// The load counts as light below this number of requests in flight.
 const LIGHT_LOAD: usize = 64;
-/// A latency is long above the target and this many times that under light load.
+/// A latency is high if it exceeds both the target and this multiple of the latency under light load.
 const LATENCY_FACTOR: u32 = 4;
 
-/// Kinds of requests with latencies of their own: reads are quick where writes wait for disks.
+/// Request kinds whose latencies are tracked separately, because reads stay fast while writes wait for disks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
     /// Waits for a log entry.
     Write,
     /// Reads one key from the leader.
     Get,
-    /// Reads a range, or this node's replica: its latency shows nothing.
+    /// Reads a range or the local replica. Its latency does not indicate queueing and is ignored.
     Other,
 }
 
@@ -38,7 +42,7 @@ pub struct Admission {
     taken: AtomicUsize,
     limit: AtomicUsize,
     max: usize,
-    /// `None`: the limit never falls.
+    /// The target latency. If it is `None`, the limit never falls.
     target: Option<Duration>,
     window: Mutex<Window>,
 }
@@ -47,17 +51,18 @@ pub struct Admission {
 struct Window {
     began: Instant,
     shortest: [Option<Duration>; 2],
-    /// The shortest latencies under light load, kept from window to window.
+    /// The minimum latencies under light load, carried over between windows.
     light_load: [Option<Duration>; 2],
-    /// Whether the limit was reached, so that a request was refused.
+    /// Whether a request was rejected because the limit was reached.
     is_reached: bool,
-    /// Windows in a row, up to the last one, in which all requests waited long.
+    /// Number of consecutive preceding windows in which all requests were slow.
     slow_windows: u32,
-    /// Since when fewer than [`LIMIT_MIN`] requests were in flight, which cannot be a queue; later by what the limit has risen for already.
+    /// Start of the period with fewer than [`LIMIT_MIN`] requests in flight, too few for a queue. It advances by one
+    /// window each time this period raises the limit.
     quiet_since: Instant,
 }
 
-/// The slot of a request, until this is dropped.
+/// An admitted request's slot, released on drop.
 #[derive(Debug)]
 pub struct Slot<'a> {
     admission: &'a Admission,
@@ -66,7 +71,8 @@ pub struct Slot<'a> {
 }
 
 impl Admission {
-    /// `max` slots; fewer while the shortest latency is long. None is up to `target`, or if that is zero.
+    /// Creates a limiter with `max` slots, or fewer while the minimum latency is high. Latencies up to `target` never
+    /// count as high. A zero `target` keeps the limit fixed.
     pub fn new(max: usize, target: Duration) -> Admission {
         let now = Instant::now();
         Admission {
@@ -85,7 +91,7 @@ impl Admission {
         }
     }
 
-    /// Takes a slot; `None`: there is none.
+    /// Acquires a slot, or returns `None` if none is free.
     pub fn take(&self, kind: Kind) -> Option<Slot<'_>> {
         self.take_at(kind, Instant::now())
     }
@@ -101,7 +107,7 @@ impl Admission {
         Some(Slot { admission: self, kind, began: now })
     }
 
-    /// Whether all slots are taken; if so, counts a refusal.
+    /// Returns whether all slots are in use, and records a rejection if they are.
     pub fn is_full(&self) -> bool {
         let now = Instant::now();
         let full = self.taken.load(Ordering::Relaxed) >= self.limit_at(now);
@@ -111,22 +117,22 @@ impl Admission {
         full
     }
 
-    /// Gives a slot back.
+    /// Releases a slot.
     fn release(&self, now: impl FnOnce() -> Instant) {
         let taken = self.taken.fetch_sub(1, Ordering::Relaxed);
-        // At the highest limit nothing can rise, and nobody needs the time.
+        // The limit cannot rise above its maximum, so there is no need to read the clock in that case.
         if taken >= LIMIT_MIN && self.limit.load(Ordering::Relaxed) < self.max {
             self.window.lock().quiet_since = now();
         }
     }
 
-    /// Measures the latency under light load anew: it changes with the leaders.
+    /// Resets the light-load latencies, which change when leadership moves.
     pub fn forget_latencies(&self) {
         self.window.lock().light_load = [None; 2];
     }
 
-    /// Counts a refusal. While no request is served, which shows no queue, the limit rises: requests that hold all slots must not keep out
-    /// those that could be served.
+    /// Records a rejection. If no requests complete, there is no evidence of a queue and the limit rises. Otherwise
+    /// stuck requests could hold every slot and lock out requests that can be served.
     fn on_refusal(&self, now: Instant) {
         let mut window = self.window.lock();
         window.is_reached = true;
@@ -135,17 +141,18 @@ impl Admission {
         }
     }
 
-    /// Slots in use, and all that there are.
+    /// Returns the number of slots in use and the current limit.
     pub fn places(&self) -> (usize, usize) {
         (self.taken.load(Ordering::Relaxed), self.limit())
     }
 
-    /// Number of slots at this moment.
+    /// Returns the current number of slots.
     pub fn limit(&self) -> usize {
         self.limit_at(Instant::now())
     }
 
-    /// The limit, which first rises by a step for each quiet window that has passed. Nothing else moves it while no requests come.
+    /// Returns the limit after raising it by one step for each elapsed quiet window. Nothing else changes the limit on
+    /// an idle node.
     fn limit_at(&self, now: Instant) -> usize {
         let limit = self.limit.load(Ordering::Relaxed);
         if limit >= self.max || self.taken.load(Ordering::Relaxed) >= LIMIT_MIN {
@@ -191,7 +198,7 @@ impl Admission {
             light_load: window.light_load,
             is_reached: false,
             slow_windows,
-            // At the highest limit it is not kept.
+            // `quiet_since` is not maintained while the limit is at its maximum, so reset it here.
             quiet_since: if has_queue { now } else { window.quiet_since },
         };
         self.limit.store(self.next_limit(limit, taken, has_queue, is_reached), Ordering::Relaxed);
@@ -199,7 +206,7 @@ impl Admission {
 
     fn next_limit(&self, limit: usize, taken: usize, has_queue: bool, is_reached: bool) -> usize {
         let next_limit = if has_queue {
-            // From the requests that are in flight: a limit far above them has no effect.
+            // Reduce from the number of requests in flight, because a limit far above that has no effect.
             limit.min(taken) * 7 / 8
         } else if is_reached {
             raised(limit)
@@ -210,13 +217,14 @@ impl Admission {
     }
 }
 
-/// A limit after one step up.
+/// Returns `limit` raised by one step.
 fn raised(limit: usize) -> usize {
     limit + limit.div_ceil(16)
 }
 
 impl Window {
-    /// Whether even the quickest request waited long, and more were there than the lowest limit lets in. `taken`: slots in use at the window's end.
+    /// Returns whether even the fastest request was slow while the load was at or above the lowest limit. `in_use` is
+    /// the number of slots in use at the end of the window.
     fn is_slow(&mut self, target: Duration, taken: usize) -> bool {
         let is_light = taken < LIGHT_LOAD && !self.is_reached;
         let mut is_long = false;
@@ -226,7 +234,7 @@ impl Window {
             if shortest < *usual {
                 *usual = shortest;
             } else if is_light {
-                // Slowly: one slow moment does not mean a slower disk or network.
+                // Adapt slowly, because one slow window does not imply a slower disk or network.
                 *usual += (shortest - *usual) / 16;
             }
             is_long |= shortest > target.max(*usual * LATENCY_FACTOR);
@@ -236,7 +244,8 @@ impl Window {
 }
 
 impl Slot<'_> {
-    /// Counts the latency of a request that was served. A failure shows nothing of how long others wait.
+    /// Records the latency of a successful request. Failures are not recorded because they do not reflect queueing
+    /// delay.
     pub fn on_served(&self) {
         self.admission.on_served(self.kind, self.began.elapsed(), Instant::now());
     }
@@ -254,7 +263,7 @@ mod tests {
 
     const TARGET: Duration = Duration::from_millis(30);
 
-    /// A window in which each request took at least `ms`; `is_loaded`: all slots are asked for.
+    /// Simulates a window in which every request takes at least `ms`. If `is_loaded` is set, all slots are in use.
     fn run_window(admission: &Admission, at: &mut Instant, ms: u64, is_loaded: bool) {
         let held: Vec<_> = std::iter::from_fn(|| admission.take_at(Kind::Write, *at))
             .take(if is_loaded { usize::MAX } else { 10 })
@@ -266,7 +275,7 @@ mod tests {
         release(admission, held, *at);
     }
 
-    /// Drops slots at a time that the test gives.
+    /// Releases slots at the simulated time `at`.
     fn release(admission: &Admission, held: Vec<Slot<'_>>, at: Instant) {
         for slot in held {
             let _kept = std::mem::ManuallyDrop::new(slot);
@@ -274,7 +283,7 @@ mod tests {
         }
     }
 
-    /// After an overload, which ends at the returned time.
+    /// Returns a limiter that has been overloaded, and the time at which the overload ended.
     fn overloaded(max: usize) -> (Admission, Instant) {
         let admission = Admission::new(max, TARGET);
         let mut at = Instant::now();
@@ -319,7 +328,7 @@ mod tests {
             run_window(&admission, &mut at, 31, true);
         }
         run_window(&admission, &mut at, 5, false);
-        assert_eq!(admission.limit(), LIMIT_MIN, "nobody was refused");
+        assert_eq!(admission.limit(), LIMIT_MIN, "no request was rejected");
         for _ in 0..60 {
             run_window(&admission, &mut at, 5, true);
         }
@@ -333,7 +342,7 @@ mod tests {
         assert_eq!(admission.limit_at(at + WINDOW), 272);
         assert_eq!(admission.limit_at(at + WINDOW), 272, "each window counts once");
         assert_eq!(admission.limit_at(at + 2 * WINDOW), 289);
-        // What comes first after the pause gets its places already.
+        // The very first burst after the idle period is admitted in full.
         let at = at + Duration::from_secs(10);
         let burst: Vec<_> = (0..1000).filter_map(|_| admission.take_at(Kind::Write, at)).collect();
         assert_eq!((burst.len(), admission.limit_at(at)), (1000, 4096));
@@ -354,12 +363,12 @@ mod tests {
         let mut at = Instant::now();
         run_window(&admission, &mut at, 2, false);
         at += Duration::from_secs(10);
-        // The first refusal ends the long window before it.
+        // The first rejection closes the preceding long window.
         for _ in 0..=QUEUE_WINDOWS {
             let held: Vec<_> = std::iter::from_fn(|| admission.take_at(Kind::Write, at)).collect();
             release(&admission, held, at);
             at += WINDOW;
-            // Nobody is there any more when the window ends.
+            // No requests are in flight when the window ends.
             admission.on_served(Kind::Write, TARGET * 2, at);
         }
         assert_eq!(admission.limit_at(at), LIMIT_MIN);
@@ -370,7 +379,7 @@ mod tests {
         let (admission, at) = overloaded(4096);
         let held: Vec<_> = (0..LIMIT_MIN).filter_map(|_| admission.take_at(Kind::Write, at)).collect();
         assert_eq!(held.len(), LIMIT_MIN);
-        // All of them fail in the end, so that none shows a latency.
+        // All requests eventually fail, so none records a latency.
         let at = at + Duration::from_secs(10);
         assert_eq!(admission.limit_at(at), LIMIT_MIN);
         release(&admission, held, at);
@@ -391,7 +400,7 @@ mod tests {
         assert_eq!(admission.limit(), 4096);
     }
 
-    /// Large values on a slow disk: 200 clients, each of which waits for its answer.
+    /// Simulates large values on a slow disk, with 200 clients that each wait for their response.
     #[test]
     fn clients_that_all_wait_for_a_slow_disk_are_served_when_there_are_few() {
         let admission = Admission::new(4096, TARGET);
@@ -472,7 +481,7 @@ mod tests {
         for _ in 0..600 {
             run_window(&admission, &mut at, 100, true);
         }
-        assert_eq!(admission.limit(), LIMIT_MIN, "a queue is not the usual latency");
+        assert_eq!(admission.limit(), LIMIT_MIN, "queueing delay must not become the baseline");
         for _ in 0..100 {
             run_window(&admission, &mut at, 100, false);
         }

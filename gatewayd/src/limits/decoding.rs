@@ -1,4 +1,5 @@
-//! Counts the parts of a message before it is decoded. Two bytes may stand for a struct of 200, so that a limit on bytes bounds no memory.
+//! Counts the elements of a message before decoding it. Two encoded bytes can expand to a 200-byte struct, so a size
+//! limit alone does not bound memory.
 
 use bytes::{Buf, Bytes};
 use mareedb_api::ApiError;
@@ -9,23 +10,23 @@ use tonic::Status;
 use tonic::codec::{Codec, DecodeBuf, Decoder};
 use tonic_prost::ProstEncoder;
 
-/// How many messages, strings and lists a protobuf message may have, down to a depth.
+/// A limit on the number of nested messages, strings and lists in a protobuf message, counted down to `depth`.
 #[derive(Clone, Copy)]
 pub(crate) struct Parts {
     pub(crate) max: usize,
     pub(crate) depth: u32,
 }
 
-/// Of a client: more than the three lists of the largest transaction, whose items have no lists.
+/// The limit for client requests. It exceeds the three lists of the largest transaction, whose items contain no lists.
 pub(crate) const OF_REQUEST: Parts = Parts { max: 16_384, depth: 0 };
-/// The same in JSON, where each field counts.
+/// The element limit for JSON requests, in which every field counts.
 pub(crate) const OF_JSON_REQUEST: usize = 200_000;
 
 fn too_many(max: usize) -> ApiError {
-    ApiError::bad_request(format!("the request has more than {max} parts: a list in it is too long"))
+    ApiError::bad_request(format!("the request has more than {max} elements: one of its lists is too long"))
 }
 
-/// Counts the fields that have a length, and those within each that could be a message.
+/// Counts length-delimited fields, recursing into each one because it could be a message.
 fn count(mut bytes: &[u8], depth: u32) -> usize {
     let mut parts = 0;
     while let Ok((tag, wire_type)) = decode_key(&mut bytes) {
@@ -44,7 +45,7 @@ fn count(mut bytes: &[u8], depth: u32) -> usize {
 }
 
 impl Parts {
-    /// Decodes a message that has no more parts than these.
+    /// Decodes a message, or rejects it if it exceeds this limit.
     pub(crate) fn decode<M: Message + Default>(self, bytes: Bytes) -> Result<M, ApiError> {
         if bytes.len() / 2 > self.max && count(&bytes, self.depth) > self.max {
             return Err(too_many(self.max));
@@ -53,7 +54,7 @@ impl Parts {
     }
 }
 
-/// Checks that JSON has no more than so many objects, arrays and items of them.
+/// Checks that a JSON document has at most `max` objects, arrays and items in total.
 pub(crate) fn check_json(json: &[u8], max: usize) -> Result<(), ApiError> {
     let (mut parts, mut is_text, mut bytes) = (0, false, json.iter());
     while let Some(byte) = bytes.next().filter(|_| json.len() > max) {
@@ -67,7 +68,7 @@ pub(crate) fn check_json(json: &[u8], max: usize) -> Result<(), ApiError> {
     if parts > max { Err(too_many(max)) } else { Ok(()) }
 }
 
-/// A codec of gRPC that encodes `E`, and decodes `D` within a limit.
+/// A gRPC codec that encodes `E` and decodes `D` subject to an element limit.
 pub(crate) struct Counted<E, D>(Parts, PhantomData<fn(E) -> D>);
 
 impl<E, D> Counted<E, D> {

@@ -1,8 +1,9 @@
-//! Pauses: this process or the whole machine stood still, and what waited meanwhile is not carried out (ONCE-2, ADR 24).
+//! Detects pauses of this process or of the whole machine, and rejects writes that waited through one (ONCE-2, ADR 24).
 //!
-//! A request does not say how long it has waited in a socket, and after a pause clients' kernels send again what nobody has acknowledged.
-//! So its age is not asked for at all: a write is taken only over a connection that was made after the last pause. Older connections are
-//! closed once their requests are answered.
+//! A request does not reveal how long it has waited in a socket, and after a pause the clients' kernels retransmit
+//! unacknowledged data. The age of a request is therefore not used at all. Instead, a write is accepted only on a
+//! connection established after the last pause. Older connections are closed once their requests have received
+//! responses.
 
 use mareedb_ipc::wire::gateway::Until;
 use mareedb_ipc::world::up_us;
@@ -14,15 +15,17 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::sleep;
 
-/// Readings of the clock further apart are a pause. A shorter limit would fail requests that wait for a daemon which hangs and is replaced:
-/// with default settings that takes a second and what a start takes.
+/// A longer gap between clock readings counts as a pause. A lower threshold would fail requests that wait while a hung
+/// daemon is replaced, which by default takes one second plus the startup time.
 const PAUSE_MIN: Duration = Duration::from_secs(2);
-/// Time to propose a command. Later it is refused, and sent again if its client still waits.
+/// Time allowed for proposing a command. After that the command is rejected, and retried if its client is still
+/// waiting.
 const PROPOSE_LIMIT: Duration = Duration::from_secs(1);
-/// Time in which requests over older connections get an answer after a pause.
+/// Grace period after a pause for responding to requests on older connections.
 const CLOSE_DELAY: Duration = Duration::from_millis(100);
 
-/// Earliest time at which a connection was made, by [`up_us`]. `None`: it may have waited to be accepted for any time.
+/// The earliest time at which a connection may have been established, according to [`up_us`]. It is `None` if the
+/// connection may have waited arbitrarily long in the accept queue.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ConnectedAt(Option<u64>);
 
@@ -30,24 +33,24 @@ tokio::task_local! {
     static CONNECTION: ConnectedAt;
 }
 
-/// Does the work of a request that came over this connection.
+/// Runs a request's future with the time of its connection in task-local storage.
 pub async fn serve<F: Future>(connected_at: ConnectedAt, work: F) -> F::Output {
     CONNECTION.scope(connected_at, work).await
 }
 
-/// Notices pauses, and refuses what may have waited since before the last one.
+/// Detects pauses and rejects writes that may predate the most recent one.
 pub struct Pauses {
-    /// Last reading of the clock: this process ran then.
+    /// The last clock reading, at which this process is known to have been running.
     awake_us: AtomicU64,
-    /// When the last pause was over; 0: there was none.
+    /// The end of the last pause, or 0 if there has been none.
     ended_us: watch::Sender<u64>,
-    /// While this file exists pauses are ignored, to show that tests find the harm.
+    /// Pauses are ignored while this file exists. This verifies that tests detect the resulting anomalies.
     #[cfg(feature = "faults")]
     ignore_file: std::sync::OnceLock<std::path::PathBuf>,
 }
 
 impl Pauses {
-    /// Counts from now on.
+    /// Creates a detector that starts measuring now.
     pub fn new() -> Arc<Pauses> {
         Arc::new(Pauses {
             awake_us: AtomicU64::new(up_us()),
@@ -64,15 +67,16 @@ impl Pauses {
         let _ = self.ignore_file.set(file);
     }
 
-    /// Counts from when the previous gatewayd ran last: connections wait since then. 0: there was none.
+    /// Measures from the time at which the previous gatewayd last ran, because connections have been queueing since
+    /// then. Zero means that there was no previous gatewayd.
     pub fn count_from(&self, awake_us: u64) {
         if awake_us > 0 {
             self.awake_us.store(awake_us, Ordering::Relaxed);
         }
     }
 
-    /// Reads the clock, and notices a pause since the last reading. Whatever takes something from outside calls this first, so that no
-    /// pause goes unnoticed.
+    /// Reads the clock and records a pause if one occurred since the last reading. All code that accepts external input
+    /// calls this first, so no pause is missed.
     pub fn check(&self) -> u64 {
         let now = up_us();
         let before = self.awake_us.swap(now, Ordering::Relaxed);
@@ -83,10 +87,11 @@ impl Pauses {
         now
     }
 
-    /// A peer's clock shows a pause that this machine's does not: it was stopped with its clock, or restored with its memory.
+    /// Records a pause that only a peer's clock reveals. This happens if the machine was suspended together with its
+    /// clock, or restored from a memory snapshot.
     pub fn on_missed_pause(&self, still: Duration) {
         if still > PAUSE_MIN {
-            // Connections of this very microsecond count as older.
+            // Connections established in this same microsecond count as older than the pause.
             self.record_pause(self.check() + 1, still);
         }
     }
@@ -98,41 +103,42 @@ impl Pauses {
         }
         tracing::warn!(
             ms = still.as_millis(),
-            "this node stood still: writes that may have waited since before are refused"
+            "this node was paused: rejecting writes that may predate the pause"
         );
         self.ended_us.send_replace(now);
     }
 
-    /// When the last pause was over; 0: there was none.
+    /// Returns the end of the last pause, or 0 if there has been none.
     pub fn last_end_us(&self) -> u64 {
         *self.ended_us.borrow()
     }
 
-    /// Notifies of the end of each pause.
+    /// Subscribes to the end times of pauses.
     pub fn watch(&self) -> watch::Receiver<u64> {
         self.ended_us.subscribe()
     }
 
-    /// For a connection that is made now.
+    /// Returns the timestamp for a connection established now.
     pub fn connected_now(&self) -> ConnectedAt {
         ConnectedAt(Some(self.check()))
     }
 
-    /// The connection whose request this task serves; in other tasks, as if made now.
+    /// Returns the timestamp of the connection that this task serves, or the current time in other tasks.
     pub fn connection(&self) -> ConnectedAt {
         CONNECTION.try_with(|connected_at| *connected_at).unwrap_or_else(|_| self.connected_now())
     }
 
-    /// Until when a command of this connection may be proposed. `None`: there was a pause since it was made.
+    /// Returns the deadline for proposing a command from this connection, or `None` if the connection predates a pause.
     ///
-    /// One reading of the clock decides both: a pause right after it uses up the time that is given.
+    /// The check and the deadline use the same clock reading, so a pause immediately after the check expires the
+    /// deadline.
     pub fn permit(&self, connected_at: ConnectedAt) -> Option<Until> {
         let now = self.check();
         let is_new = connected_at.0.is_some_and(|connected_at| self.last_end_us() <= connected_at);
         is_new.then(|| Until::after(now, PROPOSE_LIMIT))
     }
 
-    /// Waits until there was a pause since the connection was made.
+    /// Waits until a pause has occurred since the connection was established.
     pub async fn wait_for_pause(&self, connected_at: ConnectedAt) {
         if let Some(connected_at) = connected_at.0 {
             // The sender lives in `self`.
@@ -140,8 +146,9 @@ impl Pauses {
         }
     }
 
-    /// [`Pauses::wait_for_pause`]. A connection over HTTP/1 gets time to answer the requests that wait; over HTTP/2 they are answered after the
-    /// client was asked to go elsewhere, and the sooner it is asked, the fewer of its writes are refused.
+    /// Waits until the connection should be closed because of a pause. HTTP/1 connections get a grace period for their
+    /// queued requests. HTTP/2 needs none, because it can still respond after telling the client to reconnect, and the
+    /// sooner the client does so, the fewer of its writes are rejected.
     pub async fn wait_to_close(&self, connected_at: ConnectedAt, is_http2: bool) {
         self.wait_for_pause(connected_at).await;
         if !is_http2 {
@@ -153,11 +160,12 @@ impl Pauses {
 /// The accept queue of a port, oldest connection first. The kernel fills it even during a pause.
 #[derive(Debug, Default)]
 pub struct AcceptQueue {
-    /// How many of the oldest may have waited for any time.
+    /// Number of connections at the front of the queue that may have waited arbitrarily long.
     stale: u32,
-    /// When they were counted; the others are newer.
+    /// The time at which the stale connections were counted. All other connections are newer.
     counted_us: u64,
-    /// While accept fails: since when connections wait that are not counted, and the last failure.
+    /// While `accept` is failing, the time since which uncounted connections have waited and the time of the last
+    /// failure.
     failing_us: Option<(u64, u64)>,
 }
 
@@ -171,7 +179,7 @@ impl AcceptQueue {
         }
     }
 
-    /// Accept has failed. If that lasts, the waiting connections count as after a pause.
+    /// Records a failed `accept`. If the failures persist, queued connections become stale, as they do after a pause.
     pub fn on_accept_error(&mut self, port: &impl AsRawFd) {
         let now = up_us();
         let is_long = |since| Duration::from_micros(now - since) > PAUSE_MIN;
@@ -184,7 +192,7 @@ impl AcceptQueue {
         self.failing_us = Some((since, now));
     }
 
-    /// When the connection was made that was just accepted.
+    /// Returns the timestamp for the connection that was just accepted.
     pub fn on_accepted(&mut self) -> ConnectedAt {
         if self.stale == 0 {
             return ConnectedAt(Some(self.counted_us));
@@ -196,15 +204,15 @@ impl AcceptQueue {
 
 /// Length of the accept queue.
 fn queue_length(port: &impl AsRawFd) -> u32 {
-    // SAFETY: it is made of numbers, which may be zero.
+    // SAFETY: `tcp_info` contains only integers, for which zero is valid.
     let mut info: libc::tcp_info = unsafe { std::mem::zeroed() };
-    let mut bytes = libc::socklen_t::try_from(size_of_val(&info)).expect("some bytes");
-    // SAFETY: the kernel writes no more than so many bytes, all of them of `info`.
+    let mut bytes = libc::socklen_t::try_from(size_of_val(&info)).expect("the size of tcp_info fits in a socklen_t");
+    // SAFETY: the kernel writes at most `bytes` bytes, which is the size of `info`.
     let result = unsafe {
         libc::getsockopt(port.as_raw_fd(), libc::IPPROTO_TCP, libc::TCP_INFO, (&raw mut info).cast(), &raw mut bytes)
     };
-    assert_eq!(result, 0, "the port is no TCP socket");
-    // Of a listening socket this field has the length of its accept queue.
+    assert_eq!(result, 0, "the listener is not a TCP socket");
+    // For a listening socket, this field holds the length of the accept queue.
     info.tcpi_unacked
 }
 
@@ -213,12 +221,12 @@ mod tests {
     use super::*;
     use std::net::{TcpListener, TcpStream};
 
-    /// A connection that is older than all that follow, however little time passes.
+    /// Returns a connection timestamp that is strictly older than any later clock reading.
     fn older_connection(pauses: &Pauses) -> ConnectedAt {
         ConnectedAt(Some(pauses.check() - 1))
     }
 
-    /// As if it had stood still for three seconds until now.
+    /// Simulates a three-second pause that ends now.
     fn stand_still(pauses: &Pauses) {
         let before = up_us().saturating_sub(3_000_000);
         pauses.awake_us.store(before, Ordering::Relaxed);
@@ -234,7 +242,7 @@ mod tests {
         assert_eq!(pauses.permit(before), None);
         let after = pauses.connected_now();
         assert!(pauses.permit(after).is_some());
-        assert_eq!(pauses.permit(before), None, "for ever");
+        assert_eq!(pauses.permit(before), None, "the connection stays stale");
         pauses.on_missed_pause(PAUSE_MIN / 2);
         assert!(pauses.permit(after).is_some());
         pauses.on_missed_pause(2 * PAUSE_MIN);
@@ -269,7 +277,7 @@ mod tests {
         assert!(accepts(&pauses));
         stand_still(&pauses);
         assert!(!accepts(&pauses));
-        // The queue is never empty, as after a refusal.
+        // The queue does not stay empty, as when clients reconnect after a rejection.
         let _again = [connect(), connect()];
         assert!(accepts(&pauses) && accepts(&pauses));
     }
@@ -295,7 +303,7 @@ mod tests {
         queue.failing_us = Some((0, 0));
         let _waits = connect();
         queue.on_accept_error(&port);
-        assert!(pauses.permit(queue.on_accepted()).is_some(), "it failed long ago");
+        assert!(pauses.permit(queue.on_accepted()).is_some(), "the previous failure is too old to count");
     }
 
     #[tokio::test]

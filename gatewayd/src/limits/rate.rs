@@ -1,4 +1,4 @@
-//! Limits how often each of many callers may do something: some times at once, and then at a steady rate.
+//! A per-caller rate limiter that allows an initial burst and then a steady rate.
 
 use parking_lot::Mutex;
 use std::collections::HashMap;
@@ -7,10 +7,10 @@ use std::net::{IpAddr, Ipv6Addr};
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// Callers that are remembered.
+/// Maximum number of tracked callers.
 const CALLERS_MAX: usize = 16 << 10;
 
-/// What counts as one caller: an IPv4 address, or a /64 of IPv6.
+/// Returns the network that counts as one caller: an IPv4 address or an IPv6 /64.
 pub(crate) fn network(address: IpAddr) -> IpAddr {
     match address.to_canonical() {
         IpAddr::V6(address) => Ipv6Addr::from_bits(address.to_bits() & u128::MAX << 64).into(),
@@ -21,7 +21,7 @@ pub(crate) fn network(address: IpAddr) -> IpAddr {
 pub(crate) struct RateLimit<K> {
     at_once: u32,
     gap: Duration,
-    /// When each caller has all its turns again.
+    /// The time at which each caller's token bucket is full again.
     rested_at: Mutex<HashMap<K, Instant>>,
 }
 
@@ -30,18 +30,19 @@ impl<K: Eq + Hash> RateLimit<K> {
         RateLimit { at_once, gap, rested_at: Mutex::default() }
     }
 
-    /// How long it is until a caller's next turn.
+    /// Returns the time until the caller's next token is available.
     pub(crate) fn wait(&self, caller: &K) -> Duration {
         let rested_at = self.rested_at.lock().get(caller).copied();
         let left = rested_at.map_or(Duration::ZERO, |at| at.saturating_duration_since(Instant::now()));
         left.saturating_sub(self.gap * (self.at_once - 1))
     }
 
-    /// Uses a turn.
+    /// Consumes a token.
     pub(crate) fn charge(&self, caller: K) {
         let (mut all, now) = (self.rested_at.lock(), Instant::now());
         if all.len() >= CALLERS_MAX {
-            // Those with one turn used go, too: a flood of new callers is not to make room for one that is at its limit.
+            // Also evict callers that have used only one token, so that a flood of new callers cannot help another
+            // caller escape its limit.
             all.retain(|_, at| *at > now + self.gap);
         }
         if all.len() < CALLERS_MAX || all.contains_key(&caller) {
@@ -50,7 +51,7 @@ impl<K: Eq + Hash> RateLimit<K> {
         }
     }
 
-    /// Gives a turn back.
+    /// Refunds a token.
     pub(crate) fn refund(&self, caller: &K) {
         if let Some(at) = self.rested_at.lock().get_mut(caller) {
             *at -= self.gap;

@@ -1,29 +1,29 @@
-//! Graceful shutdown: `/readyz` first reports that the node is about to stop, while it serves on. A load balancer that notices only refused
-//! connections sends requests there until then.
+//! Graceful shutdown. The node first reports on `/readyz` that it is about to stop, but keeps serving. Otherwise a load
+//! balancer would keep sending requests until its connections are refused.
 //!
-//! Only where a health check comes regularly; any other node stops at once.
+//! Only a node that receives periodic health checks waits in this phase. Any other node stops immediately.
 
 use parking_lot::Mutex;
 use std::time::{Duration, Instant};
 use tokio::sync::watch;
 
-/// Health checks closer together are not regular: somebody waits for the node to start.
+/// More frequent health checks do not count as periodic, because they come from a client waiting for the node to start.
 const INTERVAL_MIN: Duration = Duration::from_millis(500);
-/// Nor do those that are further apart.
+/// Health checks further apart than this do not count as periodic.
 const INTERVAL_MAX: Duration = Duration::from_secs(60);
 
-/// Phases of a shutdown, in their order.
+/// The phases of a shutdown, in order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Phase {
-    /// No shutdown has begun.
+    /// Shutdown has not started.
     Running,
-    /// The node serves, and reports that it is not ready.
+    /// The node still serves requests but reports that it is not ready.
     Draining,
-    /// Requests in flight are completed.
+    /// The node is finishing the requests in flight.
     Stopping,
 }
 
-/// The shutdown's phase, and the health checks that wait for it.
+/// Tracks the shutdown phase, and whether health checks arrive periodically.
 pub struct Shutdown {
     phase: watch::Sender<Phase>,
     health_checks: Mutex<HealthChecks>,
@@ -32,7 +32,7 @@ pub struct Shutdown {
 #[derive(Debug, Default)]
 struct HealthChecks {
     last: Option<Instant>,
-    /// The last one that came in time after another.
+    /// The last check that followed its predecessor at a regular interval.
     regular: Option<Instant>,
 }
 
@@ -43,18 +43,19 @@ impl Default for Shutdown {
 }
 
 impl Shutdown {
-    /// A health check was answered that the node is ready.
+    /// Records a health check that reported the node as ready.
     pub fn on_health_check(&self) {
         self.health_checks.lock().record(Instant::now());
     }
 
-    /// Reports the node as not ready from now on. `false`: no regular health check needs time to notice.
+    /// Reports the node as not ready from now on. Returns whether there is a periodic health check that needs time to
+    /// notice.
     pub fn begin_drain(&self) -> bool {
         self.reach(Phase::Draining);
         self.health_checks.lock().are_regular(Instant::now())
     }
 
-    /// Ends waits for changes that may never come, such as a future revision.
+    /// Enters the stopping phase, which cancels waits for events that may never occur, such as a future revision.
     pub fn stop(&self) {
         self.reach(Phase::Stopping);
     }
@@ -66,17 +67,17 @@ impl Shutdown {
         });
     }
 
-    /// Whether the node drains or stops.
+    /// Returns whether the node is draining or stopping.
     pub fn has_begun(&self) -> bool {
         *self.phase.borrow() > Phase::Running
     }
 
-    /// Whether requests in flight have to end.
+    /// Returns whether requests in flight must finish.
     pub fn is_stopping(&self) -> bool {
         *self.phase.borrow() == Phase::Stopping
     }
 
-    /// Notifies of each new phase.
+    /// Subscribes to phase changes.
     pub fn watch(&self) -> watch::Receiver<Phase> {
         self.phase.subscribe()
     }
@@ -120,9 +121,9 @@ mod tests {
         assert!(!checks_at(&[0])(0));
         assert!(!checks_at(&[0, 100, 200, 300])(0));
         assert!(checks_at(&[0, 1000])(10));
-        // Of several load balancers.
+        // Checks from several load balancers interleave.
         assert!(checks_at(&[0, 300, 600, 900, 1200])(10));
-        assert!(!checks_at(&[0, 1000])(60_000), "it has gone away");
-        assert!(!checks_at(&[0, 70_000])(10), "two that know nothing of each other");
+        assert!(!checks_at(&[0, 1000])(60_000), "the checks have stopped");
+        assert!(!checks_at(&[0, 70_000])(10), "the two checks are unrelated");
     }
 }

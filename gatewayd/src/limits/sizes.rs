@@ -7,7 +7,7 @@ pub(crate) fn check_length(at: Arguments<'_>, key: &[u8], max: u64) -> Result<()
     if key.len() as u64 <= max {
         return Ok(());
     }
-    Err(ApiError::new(ErrorCode::KeyTooLarge, format!("{at} has {} bytes, at most {max}", key.len())))
+    Err(ApiError::new(ErrorCode::KeyTooLarge, format!("{at} is {} bytes long; the limit is {max}", key.len())))
 }
 
 pub(crate) fn items_within(limit: u64, max: u64) -> u32 {

@@ -1,5 +1,5 @@
-//! The clock of a peer, which is asked for again and again. The least that it shows goes back with each command: so the peer knows how old
-//! that is at most, whatever stood still on the way (ONCE-2, ADR 24).
+//! Tracks a peer's clock by polling it. Each forwarded command carries a lower bound of that clock, so the peer can
+//! bound the command's age regardless of any pause on the way (ONCE-2, ADR 24).
 
 use super::frame::{Call, Frame, Reply};
 use mareedb_ipc::wire::RandomId;
@@ -7,43 +7,44 @@ use mareedb_ipc::wire::gateway::Until;
 use mareedb_ipc::world::up_us;
 use std::time::Duration;
 
-/// Number of the calls that ask for the clock; others count from 1.
+/// The call number reserved for clock requests. Other calls are numbered from 1.
 pub(super) const CLOCK_CALL: u64 = 0;
-/// Time between two of them.
+/// Interval between clock requests.
 pub(super) const ASK_INTERVAL: Duration = Duration::from_millis(500);
-/// Largest age of a command's clock. It is read when the last bytes leave, so that the rest may take any time.
+/// Maximum age of a command's timestamp. The timestamp is taken as the last bytes are sent, so the rest of the transfer
+/// may take any time.
 const COMMAND_AGE_MAX: Duration = Duration::from_secs(2);
-/// Two clocks that nobody sets drift apart by less than one part in this many.
+/// Two free-running clocks drift apart by less than one part in `DRIFT`.
 const DRIFT: u64 = 1_000;
 
-/// Until when a command may be proposed that came with this clock of this node.
+/// Returns the deadline for proposing a command stamped with `clock_us`, the sender's estimate of this node's clock.
 pub(crate) fn propose_until(clock_us: u64) -> Until {
     propose_until_at(up_us(), clock_us)
 }
 
 fn propose_until_at(now_us: u64, clock_us: u64) -> Until {
-    // This machine was stopped with its clock, and the sender's was not: nothing shows how long the command waited.
+    // This machine was suspended with its clock while the sender kept running, so the age of the command is unknown.
     if clock_us > Until::after(now_us, COMMAND_AGE_MAX).0 {
         return Until(0);
     }
     Until::after(clock_us.min(now_us), COMMAND_AGE_MAX)
 }
 
-/// What is known of a peer's clock, over all streams to it.
+/// An estimate of a peer's clock, retained across reconnections.
 #[derive(Debug, Default)]
 pub(super) struct Clock {
-    /// The start id of the node that has the clock.
+    /// The peer's start id.
     start: Option<RandomId>,
-    /// When the call was made that has no reply yet.
+    /// The local time at which the outstanding request was made.
     asked_us: Option<u64>,
-    /// When the call was made that has the last reply, and the clock in that.
+    /// The local time of the last completed request, and the peer's time in its reply.
     last_reply: Option<(u64, u64)>,
-    /// A time of this node's clock, and the least that the peer's clock showed then.
+    /// A local time, and a lower bound of the peer's clock at that time.
     at_least: Option<(u64, u64)>,
 }
 
 impl Clock {
-    /// The clock of a node with this start id. After another start it may be on another machine.
+    /// Resets the estimate if the peer's start id has changed, because a restarted node may run on a different machine.
     pub(super) fn for_start(&mut self, start: RandomId) -> &mut Clock {
         if self.start != Some(start) {
             *self = Clock { start: Some(start), ..Clock::default() };
@@ -51,25 +52,26 @@ impl Clock {
         self
     }
 
-    /// The call that asks for the clock on a new stream.
+    /// Creates the clock request for a new stream.
     pub(super) fn ask(&mut self) -> Frame {
         self.asked_us = Some(up_us());
-        let ms = u32::try_from(COMMAND_AGE_MAX.as_millis()).expect("some seconds");
+        let ms = u32::try_from(COMMAND_AGE_MAX.as_millis()).expect("a few seconds fit in a u32 of milliseconds");
         Frame::Call(CLOCK_CALL, ms, Box::new(Call::Clock))
     }
 
-    /// The next such call, unless the last one has no reply yet.
+    /// Creates the next clock request, unless one is still outstanding.
     pub(super) fn ask_again(&mut self) -> Option<Frame> {
         self.asked_us.is_none().then(|| self.ask())
     }
 
-    /// The least that the peer's clock shows now. It falls behind if this machine is stopped with its clock.
+    /// Returns a lower bound of the peer's current clock. The bound falls behind if this machine is suspended with its
+    /// clock.
     pub(super) fn now(&self) -> Option<u64> {
         self.at_least.map(|at_least| least_us(at_least, up_us()))
     }
 
-    /// Takes a reply with a clock. Returns how long this machine was stopped with its own clock since the last reply, at least. Pauses
-    /// before `ended_us` were noticed by another peer's clock.
+    /// Handles a clock reply. Returns a lower bound of how long this machine was suspended with its clock since the
+    /// previous reply. Pauses before `ended_us` are ignored, because another peer's clock has already revealed them.
     pub(super) fn on_reply(&mut self, reply: &Reply, ended_us: u64) -> Option<Duration> {
         let Reply::Clock(clock_us) = *reply else {
             return None;
@@ -84,14 +86,15 @@ impl Clock {
     }
 }
 
-/// The least that a clock shows `now` which showed `there` when it was `here`.
+/// Returns a lower bound, at local time `now`, of a clock that read `remote` at local time `local`.
 fn least_us((here, there): (u64, u64), now: u64) -> u64 {
     let passed = now.saturating_sub(here);
     there + passed - passed / DRIFT
 }
 
-/// The least that a clock shows when a reply comes. If that was long on its way, earlier replies show more; unless that is more than the
-/// clock can show, since it stood still or was restarted.
+/// Returns a lower bound of the peer's clock when a reply arrives. If the reply was delayed, earlier replies give a
+/// tighter bound. That bound is discarded if it is impossibly high, which means that the peer's clock was stopped or
+/// restarted.
 fn shown_us(before: Option<(u64, u64)>, asked_us: u64, now: (u64, u64)) -> u64 {
     let passed = now.0.saturating_sub(asked_us);
     let most = now.1 + passed + passed / DRIFT;
@@ -99,7 +102,8 @@ fn shown_us(before: Option<(u64, u64)>, asked_us: u64, now: (u64, u64)) -> u64 {
     before.filter(|least| *least <= most).map_or(now.1, |least| least.max(now.1))
 }
 
-/// The time that passed there and not here, from a call and its reply (`before`) to the next reply (`now`).
+/// Returns the time that elapsed on the peer but not locally, between one request and its reply (`before`) and the next
+/// reply (`now`).
 fn missed_us(before: (u64, u64), now: (u64, u64)) -> u64 {
     let here = now.0.saturating_sub(before.0);
     let there = now.1.saturating_sub(before.1);
@@ -115,11 +119,11 @@ mod tests {
         const S: u64 = 1_000_000;
         let before = (10 * S, 500 * S);
         assert_eq!(missed_us(before, (11 * S, 501 * S)), 0);
-        assert_eq!(missed_us(before, (19 * S, 501 * S)), 0, "a late answer");
-        assert_eq!(missed_us(before, (11 * S, 3 * S)), 0, "it was started anew");
+        assert_eq!(missed_us(before, (19 * S, 501 * S)), 0, "the reply was delayed");
+        assert_eq!(missed_us(before, (11 * S, 3 * S)), 0, "the peer restarted");
         let day = 24 * 3600 * S;
         let drifted = (10 * S + day, 500 * S + day + 8 * S);
-        assert_eq!(missed_us(before, drifted), 0, "a day without a word");
+        assert_eq!(missed_us(before, drifted), 0, "a day passed without contact");
         let missed = missed_us(before, (11 * S, 561 * S));
         assert!((58 * S..60 * S).contains(&missed), "{missed}");
     }
@@ -151,11 +155,11 @@ mod tests {
         let before = Some((10 * S, 500 * S));
         let shown = |asked, now| shown_us(before, asked, now);
         assert_eq!(shown_us(None, 10 * S, (11 * S, 500 * S)), 500 * S);
-        // Called at 11, replied at 16 with what it showed at 12.
+        // The request is sent at 11, and the reply arrives at 16 with the reading taken at 12.
         let late = shown(11 * S, (16 * S, 502 * S));
         assert!((505 * S..506 * S).contains(&late), "{late}");
-        assert_eq!(shown(11 * S, (11 * S, 560 * S)), 560 * S, "it stood here");
-        assert_eq!(shown(70 * S, (70 * S, 501 * S)), 501 * S, "it stood there");
+        assert_eq!(shown(11 * S, (11 * S, 560 * S)), 560 * S, "the local clock was stopped");
+        assert_eq!(shown(70 * S, (70 * S, 501 * S)), 501 * S, "the peer's clock was stopped");
         assert_eq!(propose_until_at(500 * S, 499 * S), Until(501 * S));
         assert_eq!(propose_until_at(500 * S, 501 * S), Until(502 * S));
         assert_eq!(propose_until_at(500 * S, 560 * S), Until(0));

@@ -1,6 +1,7 @@
-//! Streams between nodes. Each node dials for its own frames and calls; only replies come back on the same stream.
+//! Streams between nodes. Each node dials out to send its own frames and calls, and only replies return on the same
+//! stream.
 //!
-//! Peer frames, bulk data and forwarded calls have a connection each, so that client load never delays a heartbeat.
+//! Peer frames, bulk data and forwarded calls use separate connections, so that client load never delays a heartbeat.
 
 pub(crate) mod clock;
 mod dial;
@@ -27,28 +28,29 @@ use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::AbortHandle;
 use tokio::time::{Instant, timeout_at};
 
-/// Most addresses that are dialled, with a stream for each purpose. consensusd keeps to it, too; but until a cluster is formed strangers
-/// influence what it names.
+/// Maximum number of addresses to dial, each with one stream per purpose. consensusd also enforces this limit, but
+/// untrusted nodes can influence its targets until a cluster is formed.
 const TARGETS_MAX: usize = 256;
-/// How a rejection begins of a node whose cluster was recovered without it.
+/// Prefix of the rejection sent to a node whose cluster was recovered without it.
 const RECOVERED: &str = "RECOVERED";
-/// How a rejection begins that is about certificates, or their lack.
+/// Prefix of rejections caused by an invalid or missing certificate.
 pub(crate) const TLS: &str = "TLS: ";
-/// Bytes that may wait for one stream.
+/// Maximum number of bytes queued for one stream.
 pub(crate) const WAITING_BYTES_MAX: usize = 32 << 20;
 
-/// This node's streams to all others.
+/// This node's streams to all other nodes.
 pub struct Peers {
     start: RandomId,
     peer: Arc<Outbox>,
     bulk: Arc<Outbox>,
     inner: Mutex<Inner>,
     next_call: AtomicU64,
-    /// Number of runs of consensusd: each needs the state of all streams.
+    /// Number of times consensusd has started. Each run needs the state of all streams.
     consensus_runs: AtomicU64,
-    /// Number of identities that consensusd has reported for this node: at its start, and when a cluster was formed.
+    /// Number of identities that consensusd has reported for this node. It reports one at startup and another when a
+    /// cluster is formed.
     identities: watch::Sender<u64>,
-    /// Peers' clocks may show a pause that this node's does not.
+    /// The pause detector. Peers' clocks can reveal a pause that the local clock missed.
     pub(crate) pauses: Arc<Pauses>,
     pub(crate) tls: crate::tls::Tls,
 }
@@ -56,16 +58,16 @@ pub struct Peers {
 #[derive(Default)]
 struct Inner {
     me: Option<NodeIdentity>,
-    /// The cluster that this one goes on for.
+    /// The clusters from which this cluster was recovered.
     recovered_from: Vec<RandomId>,
-    /// By address, since each frame has that.
+    /// Outbound streams, keyed by address because frames are routed by address.
     dialled: BTreeMap<String, BTreeMap<Purpose, DialledStream>>,
-    /// In BFT mode no call is forwarded, and no other node's clock is believed.
+    /// Set in BFT mode, in which no call is forwarded and no peer's clock is trusted.
     forwards_nothing: bool,
-    /// There are more targets than are dialled, as was logged.
+    /// Whether the targets exceed the limit, which has then already been logged.
     has_too_many: bool,
     targets: Vec<Target>,
-    /// Why peers were turned away and when that was logged, by address.
+    /// The last logged rejection reason and its time, by peer address.
     turned_away: BTreeMap<String, (String, Instant)>,
 }
 
@@ -77,50 +79,51 @@ struct DialledStream {
 
 /// A stream that is up.
 pub(crate) struct LiveStream {
-    /// The other node's hello.
+    /// The peer's hello.
     pub(crate) hello: Box<PeerHello>,
-    /// Whether it has no TLS.
+    /// Whether the stream is plaintext.
     pub(crate) is_plain: bool,
-    /// Open calls by number.
+    /// Pending calls by number.
     pub(crate) calls: HashMap<u64, OpenCall>,
 }
 
-/// A call without a reply.
+/// A call that awaits its reply.
 pub(crate) struct OpenCall {
     /// When the call was written to the stream.
     sent_at: Option<Instant>,
     reply: oneshot::Sender<Reply>,
 }
 
-/// Frames that wait for a stream, and its open calls.
+/// The queued frames and pending calls of a stream.
 #[derive(Clone)]
 pub(crate) struct SendQueue {
     frames: mpsc::UnboundedSender<Frame>,
     bytes: Arc<AtomicUsize>,
-    /// `None` while the stream is down.
+    /// The connected stream, or `None` while it is down.
     live: Arc<Mutex<Option<LiveStream>>>,
-    /// Why the last attempt to connect failed; `None`: it did not.
+    /// The reason why the last connection attempt failed, if it did.
     down: Arc<Mutex<Option<DownReason>>>,
-    /// Why TLS has failed at the last attempt; `None`: it has not, or the other node has none and need not.
+    /// The TLS error of the last attempt. It is `None` if there was none, or if the peer has no TLS and plaintext is
+    /// allowed.
     tls_problem: Arc<Mutex<Option<String>>>,
 }
 
-/// Why a call got no answer.
+/// The reason why a call received no reply.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum CallError {
-    /// It was not sent: nobody has carried it out, or will.
+    /// The call was not sent, so it has not been and will not be executed.
     NotSent,
-    /// The stream was lost, or the time has passed; it may have been carried out.
+    /// The stream was lost or the call timed out. It may have been executed.
     Lost,
 }
 
-/// Addresses of which it is remembered what was logged.
+/// Maximum number of addresses whose logged rejection is remembered.
 const TURNED_AWAY_MAX: usize = 256;
-/// The same is logged again after this time.
+/// Interval after which an identical rejection is logged again.
 const NEWS_AGAIN: Duration = Duration::from_secs(3_600);
 
 impl Peers {
-    /// Whether to log that a peer is turned away: it tries again many times.
+    /// Returns whether to log a peer's rejection. Rejected peers retry constantly, so duplicates are suppressed.
     pub(crate) fn is_news(&self, addr: &str, why: &str) -> bool {
         let mut inner = self.inner.lock();
         let known = inner.turned_away.get(addr);
@@ -135,7 +138,7 @@ impl Peers {
         true
     }
 
-    /// Without targets. What comes from peers goes to these outboxes.
+    /// Creates an instance without targets. Messages from peers are delivered to the given outboxes.
     pub fn new(start: RandomId, peer: Arc<Outbox>, bulk: Arc<Outbox>) -> Arc<Peers> {
         Arc::new(Peers {
             start,
@@ -150,7 +153,7 @@ impl Peers {
         })
     }
 
-    /// This node's hello to the node `expected`; `None` until consensusd has reported this node's identity.
+    /// Returns this node's hello for the node `expected`, or `None` until consensusd has reported this node's identity.
     pub(crate) fn hello(&self, expected: Option<NodeId>) -> Option<PeerHello> {
         Some(PeerHello {
             protocol: PEER_PROTOCOL,
@@ -160,21 +163,21 @@ impl Peers {
         })
     }
 
-    /// Dials no streams for calls. To be called before the first targets.
+    /// Disables the streams for forwarded calls. Call this before setting the first targets.
     pub fn forward_nothing(&self) {
         self.inner.lock().forwards_nothing = true;
     }
 
-    /// Sets the clusters that have lost their majority, and were recovered as this one.
+    /// Sets the clusters that lost their majority and were recovered as this one.
     pub fn set_recovered_from(&self, clusters: Vec<RandomId>) {
         self.inner.lock().recovered_from = clusters;
     }
 
-    /// Why a peer is rejected whose cluster was recovered without it (REC-1); `None`: it was not.
+    /// Returns a rejection reason if the peer's cluster was recovered without it (REC-1).
     pub(crate) fn recovered_without(&self, hello: &PeerHello) -> Option<String> {
         let theirs = hello.identity.cluster?;
         let is_recovered = self.inner.lock().recovered_from.contains(&theirs);
-        is_recovered.then(|| format!("{RECOVERED}: cluster {theirs} goes on without this node"))
+        is_recovered.then(|| format!("{RECOVERED}: cluster {theirs} was recovered without this node"))
     }
 
     /// Waits until consensusd has reported this node's identity.
@@ -183,15 +186,15 @@ impl Peers {
         let _ = self.identities.subscribe().wait_for(|identities| *identities > 0).await;
     }
 
-    /// Notifies of each change of this node's identity.
+    /// Subscribes to changes of this node's identity.
     pub(crate) fn identities(&self) -> watch::Receiver<u64> {
         self.identities.subscribe()
     }
 
-    /// Keeps streams to these targets, at most to the first `TARGETS_MAX`, and to no others.
+    /// Maintains streams to the first `TARGETS_MAX` of these targets, and closes all others.
     pub fn set_targets(self: &Arc<Self>, me: &NodeIdentity, targets: &[Target]) {
         let mut inner = self.inner.lock();
-        // A new identity (a cluster was formed) is in the hello of new streams.
+        // The identity changes when a cluster is formed. Only a new stream's hello can announce it.
         let redial = inner.me.as_ref() != Some(me);
         inner.me = Some(me.clone());
         if redial {
@@ -202,7 +205,7 @@ impl Peers {
             tracing::warn!(
                 targets = targets.len(),
                 dialled = TARGETS_MAX,
-                "there are more addresses of other nodes than are dialled"
+                "too many peer addresses: some are not dialled"
             );
         }
         inner.has_too_many = has_too_many;
@@ -254,7 +257,7 @@ impl Peers {
         Some(dialled.queue.clone())
     }
 
-    /// Sends a frame of consensusd, or reports that it was not sent.
+    /// Sends a consensusd frame to a peer, or reports that it was not sent.
     pub fn send(&self, message: PeerOut, way: Way) {
         let PeerOut::Frame { addr, frame } = message;
         let is_sent = self.queue(&addr, way.into()).is_some_and(|queue| queue.push(Frame::Peer(frame)));
@@ -263,7 +266,7 @@ impl Peers {
         }
     }
 
-    /// Sends a frame of a peer, or an event of a stream.
+    /// Delivers a peer's frame or a stream event to consensusd.
     pub(crate) fn send_to_consensus(&self, message: &PeerIn, way: Way) {
         let outbox = match way {
             Way::Peer => &self.peer,
@@ -281,10 +284,11 @@ impl Peers {
         })
     }
 
-    /// Calls another node's gateway. `within` counts from when the call is sent, for which a slow link may need long, until `deadline`.
+    /// Calls another node's gateway. The timeout `within` starts once the call has been sent, which can take a long
+    /// time on a slow link. `deadline` bounds the total time.
     ///
     /// # Errors
-    /// The stream is down, full, or was lost before the answer; or there is none in time.
+    /// Returns an error if the stream is down, full or lost before the reply, or if the call times out.
     pub async fn call(&self, addr: &str, deadline: Instant, within: Duration, call: Call) -> Result<Reply, CallError> {
         let queue = self.queue(addr, Purpose::Client).ok_or(CallError::NotSent)?;
         let number = self.next_call.fetch_add(1, Ordering::Relaxed);
@@ -319,7 +323,8 @@ impl Peers {
         }
     }
 
-    /// Reports to a restarted consensusd which streams are up. Others are reported when they are dialled next.
+    /// Reports to a restarted consensusd which streams are up. The others are reported at their next connection
+    /// attempt.
     pub fn announce_streams(&self) {
         self.consensus_runs.fetch_add(1, Ordering::Relaxed);
         let mut events = Vec::new();
@@ -338,7 +343,7 @@ impl Peers {
         }
     }
 
-    /// Why there is no connection to peers, by their address.
+    /// Returns the addresses of unreachable peers, each with the reason.
     pub fn unreachable(&self) -> BTreeMap<String, DownReason> {
         let inner = self.inner.lock();
         let streams = inner.dialled.iter();
@@ -349,7 +354,7 @@ impl Peers {
         down.collect()
     }
 
-    /// The peers with which TLS fails, each with the cause.
+    /// Describes each peer with which TLS fails, including the cause.
     pub(crate) fn tls_problems(&self) -> Vec<String> {
         let inner = self.inner.lock();
         let problems = inner.dialled.iter().filter_map(|(addr, streams)| {
@@ -359,7 +364,8 @@ impl Peers {
         problems.collect()
     }
 
-    /// SEC-4: why a dialled node is not the one that its certificate names; `None`: it is. A member's place and incarnation go with its name.
+    /// SEC-4: returns a reason if a dialled node is not the one that its certificate names. A node that has a member's
+    /// address or incarnation must have a certificate for that member's name.
     fn why_not_there(&self, addr: &str, identity: &NodeIdentity, certificate: &Certificate) -> Option<String> {
         let inner = self.inner.lock();
         let members = inner.targets.iter().filter_map(|target| {
@@ -369,14 +375,14 @@ impl Peers {
         members.chain([&identity.name]).find_map(|name| self.tls.why_not_of(certificate, name))
     }
 
-    /// Whether a certificate is that of a member.
+    /// Returns whether a certificate belongs to a member.
     fn is_of_member(&self, certificate: &Certificate) -> bool {
         let inner = self.inner.lock();
         let mut members = inner.targets.iter().filter_map(|target| target.member.as_ref());
         members.any(|(name, _)| self.tls.why_not_of(certificate, name).is_none())
     }
 
-    /// Whether a node is to be asked without TLS, as its stream shows.
+    /// Returns whether to contact a node in plaintext, based on its peer stream.
     pub(crate) fn is_plain(&self, addr: &str) -> bool {
         let live = self.queue(addr, Purpose::Peer).and_then(|queue| Some(queue.live.lock().as_ref()?.is_plain));
         live.unwrap_or(self.tls.node().is_none())
@@ -394,12 +400,12 @@ impl Peers {
 }
 
 impl SendQueue {
-    /// Adds a frame; `false`: the stream is down or too much waits.
+    /// Queues a frame. Returns `false` if the stream is down or the queue is full.
     fn push(&self, frame: Frame) -> bool {
         self.bytes.load(Ordering::Relaxed) <= WAITING_BYTES_MAX && self.push_anyway(frame)
     }
 
-    /// Adds a frame however much waits; `false`: the stream is down.
+    /// Queues a frame regardless of the queue limit. Returns `false` if the stream is down.
     fn push_anyway(&self, frame: Frame) -> bool {
         if self.live.lock().is_none() {
             return false;
@@ -408,13 +414,13 @@ impl SendQueue {
         self.frames.send(frame).is_ok()
     }
 
-    /// Whether a call still waits for its reply.
+    /// Returns whether a call still awaits its reply.
     fn is_open(&self, number: u64) -> bool {
         let live = self.live.lock();
         live.as_ref().is_some_and(|live| live.calls.contains_key(&number))
     }
 
-    /// A call was written to the stream.
+    /// Records that a call was written to the stream.
     fn on_sent(&self, number: u64) {
         if let Some(live) = self.live.lock().as_mut()
             && let Some(open) = live.calls.get_mut(&number)
@@ -423,7 +429,7 @@ impl SendQueue {
         }
     }
 
-    /// When a call was written to the stream; `None`: it was not yet.
+    /// Returns the time at which a call was written to the stream, or `None` if it is still queued.
     fn sent_at(&self, number: u64) -> Option<Instant> {
         self.live.lock().as_ref()?.calls.get(&number)?.sent_at
     }
@@ -452,16 +458,16 @@ pub(crate) fn approximate_bytes(frame: &Frame) -> usize {
     }
 }
 
-/// Why a peer is rejected, by its hello; `None`: it is accepted.
+/// Validates a peer's hello and returns the reason for rejecting it, if any.
 pub(crate) fn rejection(me: &NodeIdentity, hello: &PeerHello) -> Option<String> {
     if hello.protocol != PEER_PROTOCOL {
-        return Some(format!("peer protocol {} is spoken there, {PEER_PROTOCOL} here", hello.protocol));
+        return Some(format!("the peer uses protocol version {}, but this node uses {PEER_PROTOCOL}", hello.protocol));
     }
     // FORM-2
     if let (Some(mine), Some(theirs)) = (me.cluster, hello.identity.cluster)
         && mine != theirs
     {
-        return Some(format!("this is a node of cluster {mine}, not of {theirs}"));
+        return Some(format!("this node belongs to cluster {mine}, not {theirs}"));
     }
     if let (Some(mine), Some(expected)) = (me.id, hello.expected)
         && mine != expected
@@ -471,13 +477,13 @@ pub(crate) fn rejection(me: &NodeIdentity, hello: &PeerHello) -> Option<String> 
     None
 }
 
-/// Why a connection has failed for TLS, at this end or by the other one's word; `None`: for something else.
+/// Describes a TLS failure that was detected locally or reported by the peer. Returns `None` for other errors.
 fn tls_problem(error: &std::io::Error) -> Option<String> {
     let told = || Some(crate::text::bounded(error.to_string().strip_prefix(TLS)?));
     mareedb_tls::failure(error).map(mareedb_tls::explain).or_else(told)
 }
 
-/// What consensusd is to know of why a connection failed.
+/// Classifies a connection error for consensusd.
 pub(crate) fn down_reason(error: &std::io::Error) -> DownReason {
     match error.kind() {
         _ if tls_problem(error).is_some() => DownReason::Tls,
@@ -489,28 +495,28 @@ pub(crate) fn down_reason(error: &std::io::Error) -> DownReason {
     }
 }
 
-/// Passes a frame of a peer, or an event of a stream, on to consensusd.
+/// Delivers a peer's frame or a stream event to consensusd.
 pub(crate) fn deliver(outbox: &Outbox, message: &PeerIn) {
     let pushed = match message {
-        // A frame without space is lost as on a broken stream: its sender repeats it.
+        // If the outbox is full, the frame is lost as on a broken stream, and its sender retries.
         PeerIn::Frame { .. } => outbox.try_push(message),
-        // Events of streams are sent only once, and are small.
+        // Stream events are small and never resent, so they bypass the limit.
         _ => outbox.push(message),
     };
     match pushed {
         Ok(()) => {}
-        // It is repeated and never fits: the sender's rings are larger than this node's.
+        // Retries will never fit either, because the sender's rings are larger than this node's.
         Err(refusal @ Refusal::TooLarge(_)) => tracing::error!(
             %refusal,
-            "a frame of a peer is dropped: make ipc.peer_ring_bytes here as large as on the other nodes"
+            "dropped a peer frame: increase ipc.peer_ring_bytes on this node to match the other nodes"
         ),
         Err(refusal @ Refusal::Full) => {
-            tracing::debug!(%refusal, "a frame of a peer is dropped");
+            tracing::debug!(%refusal, "dropped a peer frame");
         }
     }
 }
 
-/// Calls something when it is dropped.
+/// Runs a closure on drop.
 pub(crate) struct OnDrop<F: FnMut()>(pub(crate) F);
 
 impl<F: FnMut()> Drop for OnDrop<F> {

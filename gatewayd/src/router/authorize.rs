@@ -30,10 +30,10 @@ const FIRST_KEY: Bytes = Bytes::from_static(b"\0");
 
 /// A request whose keys can be checked against a caller's permissions.
 pub(crate) trait KeyRequest {
-    /// The permission that it needs.
+    /// Returns the permission that the request needs.
     fn need(&self) -> Need<'_>;
 
-    /// Applies its cursor, if it has one, to its range.
+    /// Applies the request's cursor, if any, to its range.
     fn apply_cursor(&mut self) {}
 }
 
@@ -42,8 +42,8 @@ impl KeyRequest for Query {
         Need::of_query(self)
     }
 
-    /// The cursor of a descending list becomes its end here, and is not left to the node that reads: release 0.2.0 takes an empty cursor
-    /// for the end of all keys.
+    /// Turns the cursor of a descending list into its end key. This is not left to the node that reads, because release
+    /// 0.2.0 treats an empty cursor as the end of the key space.
     fn apply_cursor(&mut self) {
         if let Query::Sorted(sorted) = self
             && sorted.order == Order::KeyDescending
@@ -90,14 +90,14 @@ impl<T> Deref for Authorized<T> {
 }
 
 impl<T> Authorized<T> {
-    /// A request that this node makes for itself, such as the expiry of keys.
+    /// Authorizes a request that this node makes for itself, such as key expiry.
     pub(crate) fn internal(request: T) -> Authorized<T> {
         Authorized(request)
     }
 }
 
 impl Authorized<Query> {
-    /// Returns the query as a sorted list; `None` if it is not a list.
+    /// Returns the query as a sorted list, or `None` if it is not a list.
     pub(crate) fn as_sorted(&self) -> Option<Sorted> {
         match self.0.clone() {
             Query::Range { start, end, limit, max_bytes, revision, keys_only } => {
@@ -108,7 +108,7 @@ impl Authorized<Query> {
         }
     }
 
-    /// Returns the part of a list that lies in `range`, read at `revision`; `None` if no key does.
+    /// Returns the part of a list that lies in `range`, read at `revision`, or `None` if the two do not overlap.
     pub(crate) fn within(&self, range: &KeyRange, revision: Revision, limit: u32) -> Option<Authorized<Query>> {
         let list = self.as_sorted()?;
         let (start, end) = range.clip(&list.start, &list.end)?;
@@ -141,7 +141,8 @@ pub(crate) struct Permit<'a> {
 }
 
 impl Permit<'_> {
-    /// Ends a read. ACCESS-2: the permission may have ended while the read waited, so it is checked again before the result is returned.
+    /// Finishes a read. ACCESS-2: the permission may have expired or been revoked while the read waited, so it is
+    /// checked again before the result is returned.
     pub(crate) async fn end_read<R>(
         self,
         request: &Authorized<impl KeyRequest>,
@@ -160,7 +161,7 @@ impl Permit<'_> {
         result
     }
 
-    /// Ends a transaction.
+    /// Finishes a transaction and records its result for the audit log.
     pub(crate) fn end_write(self, result: Result<&TxnResult, &ApiError>) {
         if let Some(mut entry) = self.entry {
             entry.end_transaction(result);
@@ -169,7 +170,7 @@ impl Permit<'_> {
 }
 
 impl Router {
-    /// Checks a client's request for keys, and begins its audit lines.
+    /// Authorizes a client's request for keys and starts its audit entry.
     pub(crate) async fn authorize<'a, T: KeyRequest>(
         &'a self,
         who: &'a Who,
@@ -201,7 +202,8 @@ impl Router {
         self.config.audit.prefixes.iter().any(|prefix| keys.overlap(prefix.as_bytes()))
     }
 
-    /// The caller's rights under a policy. `by_credentials`: also while its mode is off.
+    /// Returns the caller's permissions under a policy. If `by_credentials` is set, credentials are evaluated even
+    /// while authentication is off.
     pub(crate) async fn grant_of(
         &self,
         who: &Who,
@@ -212,7 +214,7 @@ impl Router {
         if let Some(certificate) = &who.client.certificate {
             // SEC-7
             if certificate.fingerprints().any(|it| policy.document.refused_certificates.contains(it)) {
-                return Err(unauthenticated("the certificate is refused"));
+                return Err(unauthenticated("the certificate is on the cluster's list of refused certificates"));
             }
             named = certificate
                 .name_of(Kind::User, &self.config.cluster.name)
@@ -225,20 +227,20 @@ impl Router {
             Some(credential) => Some(self.access.user_of(who, credential, policy).await?),
             None => None,
         };
-        // SEC-10: the name in a certificate is the user. Nobody binds one to another name.
+        // SEC-10: the name in a certificate is the user name. A certificate cannot be mapped to another user.
         match (named, by_header) {
             (Some((_, until)), _) if until < wall_ms() / 1_000 => {
-                Err(unauthenticated("the certificate has expired, or a CA above it has"))
+                Err(unauthenticated("the certificate or a CA certificate in its chain has expired"))
             }
             (Some((name, _)), Some(grant)) if name != grant.user => Err(unauthenticated(format!(
-                "the certificate is that of {name}, the other credentials those of {}",
+                "the certificate belongs to {name}, but the other credentials belong to {}",
                 grant.user
             ))),
             (_, Some(grant)) => Ok(grant.clone()),
             (Some((name, _)), None) => match policy.user(name) {
                 Some((_, grant)) => Ok(grant.clone()),
-                None => Err(unauthenticated(format!("the certificate is that of {name}, who is no user"))
-                    .with_remedy(format!("An admin adds one: maree-db-cli user add {name} --no-password"))),
+                None => Err(unauthenticated(format!("the certificate belongs to {name}, but no such user exists"))
+                    .with_remedy(format!("Ask an admin to add the user: maree-db-cli user add {name} --no-password"))),
             },
             (None, None) => Ok(policy.anonymous.clone()),
         }
@@ -253,7 +255,8 @@ impl Router {
         if let Some(policy) = self.access.policy(fresh) {
             return Ok(policy);
         }
-        // Where TLS is required, users may have been turned on while this node was down. Its socket always shows its status.
+        // If TLS is required, authentication may have been enabled while this node was down. The status is always
+        // available on the admin socket.
         let may_be_open = need.is_status() && self.config.tls.mode != TlsMode::Required;
         match self.access.marker.get().filter(|_| may_be_open) {
             Some(Marker::NoUsers) => Ok(Policy::none()),
@@ -282,7 +285,8 @@ impl Router {
         view.members.iter().any(|member| self.peers().tls.why_not_of(certificate, &member.name).is_none())
     }
 
-    /// ACCESS-1: the caller's rights, if they cover what is needed. A long answer asks again for each of its parts. A refusal is logged.
+    /// ACCESS-1: returns the caller's permissions if they cover `need`, and logs the denial otherwise. A streamed
+    /// response repeats this check for each part.
     pub(crate) async fn allow(
         &self,
         who: &Who,
@@ -307,7 +311,7 @@ impl Router {
         self.require(who, call, need, grant)
     }
 
-    /// Returns the caller's rights if they cover what is needed, and logs the rejection otherwise.
+    /// Returns the caller's permissions if they cover `need`, and logs the denial otherwise.
     pub(crate) fn require(
         &self,
         who: &Who,
@@ -324,7 +328,8 @@ impl Router {
         }
     }
 
-    /// Leaves the borders out of a status for who may not list the partitions: they are beginnings of keys.
+    /// Redacts partition boundaries from a status unless the caller may list partitions, because boundaries reveal key
+    /// prefixes.
     pub(crate) async fn hide_borders(&self, who: &Who, status: &mut mareedb_api::v1::ClusterStatusResponse) {
         let has_borders = status.groups.iter().any(|group| !group.start.is_empty());
         if !has_borders || matches!(who.client.transport, Transport::Itself | Transport::Socket) {
@@ -335,19 +340,19 @@ impl Router {
         {
             return;
         }
-        // An empty range, so that clients look for no leader.
+        // Report an empty range so that clients do not route to any leader.
         for group in status.groups.iter_mut().filter(|group| group.id != 0) {
             (group.start, group.end) = ("?".into(), "?".into());
         }
     }
 
-    /// The error for a caller who may not do `what`.
+    /// Logs a denial and returns the error for a caller who may not perform `action`.
     pub(crate) fn deny(&self, who: &Who, grant: &Grant, call: &str, what: &str) -> ApiError {
         let error = match grant.user.as_str() {
-            "" if who.client.transport == Transport::Socket => ApiError::new(ErrorCode::PermissionDenied, "this socket is for administration, and serves no keys").with_remedy("Ask at a port of the node."),
-            // Older clients show the message alone.
+            "" if who.client.transport == Transport::Socket => ApiError::new(ErrorCode::PermissionDenied, "the admin socket does not serve requests for keys").with_remedy("Send the request to the node's REST or gRPC port."),
+            // Older clients show only the message, without the remedy.
             "" => unauthenticated(format!("credentials are needed to {what}: a token, a password or a user's certificate (docs/users.md)"))
-                .with_remedy("maree-db-cli takes them from MAREEDB_TOKEN, --login or --cert. As root on a node's machine it administers without."),
+                .with_remedy("Pass credentials to maree-db-cli with MAREEDB_TOKEN, --login or --cert. Admin commands need none when run as root on a node's machine."),
             user => ApiError::new(ErrorCode::PermissionDenied, format!("{user} may not {what}")),
         };
         self.refuse(who, &grant.user, call, error)
@@ -355,14 +360,14 @@ impl Router {
 
     fn refuse(&self, who: &Who, user: &str, call: &str, error: ApiError) -> ApiError {
         self.access.refusals[usize::from(error.code == ErrorCode::PermissionDenied)].fetch_add(1, Ordering::Relaxed);
-        // A name that is no user's may be a password in the wrong field.
+        // Do not log an unknown user name, because it may be a password typed into the wrong field.
         let policy = self.access.policy(Fresh::Local);
         let claimed = who.claimed().filter(|name| policy.is_some_and(|policy| policy.user(name).is_some()));
         self.audit.refused(who, claimed.unwrap_or(user), call, &error);
         error
     }
 
-    /// [`Router::allow`] for a client's request about keys or leases. It also counts callers without credentials.
+    /// Applies [`Router::allow`] to a client's request for keys or leases, and counts anonymous callers.
     pub(crate) async fn allow_keys(
         &self,
         who: &Who,
@@ -376,7 +381,7 @@ impl Router {
         Ok(grant)
     }
 
-    /// Remembers who would be refused after `auth close`.
+    /// Records a caller that would be denied after `auth close`.
     pub(crate) fn count_anonymous(&self, who: &Who, grant: &Grant, call: &str) {
         if let Some(address) = who.client.address.filter(|_| grant.is_counted) {
             self.access.anonymous.count(address, call);

@@ -1,4 +1,4 @@
-//! Calls about a group's chain, and the proposal of a seal: each is repeated until its answer is final, or its deadline has come.
+//! Routes chain calls and seal proposals, retrying each until it has a final result or its deadline passes.
 
 use super::errors::{chain_error, consensus_error, quarantined, refusal};
 use super::{AttemptError, BUSY_RETRY_DELAY, Router};
@@ -17,13 +17,13 @@ use std::pin::pin;
 use std::time::Duration;
 use tokio::time::{Instant, timeout_at};
 
-/// The most requests about chains at once. They take no slots of reads and writes.
+/// Maximum number of concurrent chain requests. They do not use the admission slots of reads and writes.
 pub(super) const CHAIN_REQUESTS_MAX: usize = 256;
 
-/// How long other nodes may take to tell their chains.
+/// Timeout for other nodes to report their chains.
 const VIEWS_LIMIT: Duration = Duration::from_secs(1);
 
-/// What a request does. One that only reads is never uncertain.
+/// Whether a request changes state. A read-only request never has an uncertain outcome.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Effect {
     Reads,
@@ -31,8 +31,8 @@ enum Effect {
 }
 
 impl Router {
-    /// Asks this node's chain for a proof, a tile or a receipt. That something is not there is said only when all acknowledged writes are
-    /// applied here: a node that is behind must not look like one that has lost history.
+    /// Queries this node's chain for a proof, a tile or a receipt. An item is reported as missing only after this node
+    /// has applied all acknowledged writes, so that a lagging node does not appear to have lost history.
     pub(crate) async fn ask_chain(
         &self,
         group: GroupId,
@@ -51,14 +51,14 @@ impl Router {
         self.repeat(attempt, Effect::Reads, deadline).await
     }
 
-    /// Has the voters sign a head that covers all writes that were acknowledged before this call.
+    /// Requests the voters' signatures on a chain head that covers all writes acknowledged before this call.
     pub(crate) async fn ask_checkpoint(&self, group: GroupId, deadline: Instant) -> Result<ChainReply, ApiError> {
         let checkpoint = |min_index| ChainCall::Checkpoint { min_index };
         let attempt = || self.call_by_read_index(group, checkpoint);
         self.repeat(attempt, Effect::Reads, deadline).await
     }
 
-    /// Has validators attest what a key holds.
+    /// Requests the validators' attestation of a key's value.
     pub(crate) async fn ask_attestation(
         &self,
         key: &Bytes,
@@ -73,7 +73,7 @@ impl Router {
         self.repeat(attempt, Effect::Reads, deadline).await
     }
 
-    /// Passes a [`ChainCall::Order`] on. One that arrives twice costs a second copy at worst.
+    /// Sends a [`ChainCall::Order`]. At worst, a duplicate causes the replica to be copied twice.
     pub(crate) async fn give_order(
         &self,
         group: GroupId,
@@ -86,7 +86,7 @@ impl Router {
             match self.call_chain(group, order).await {
                 Err(ChainError::Invalid(why)) => Err(AttemptError::Final(
                     ApiError::new(ErrorCode::PreconditionFailed, why)
-                        .with_remedy("maree-db-cli tamperlock status shows each node's copy."),
+                        .with_remedy("Run maree-db-cli tamperlock status to see the state of each replica."),
                 )),
                 reply => reply.map_err(|error| self.chain_error(error)),
             }
@@ -94,9 +94,11 @@ impl Router {
         self.repeat(attempt, Effect::Changes, deadline).await
     }
 
-    /// Proposes a seal, and returns the size of the chain with its leaf. One that is proposed twice is two seals, which does no harm.
+    /// Proposes a seal and returns the size of the chain including its leaf. A duplicate proposal creates a second
+    /// seal, which is harmless.
     ///
-    /// Only for a group that has a chain: in any other one a node of an older release would end on this command.
+    /// Call this only for a group that has a chain. In any other group, the command would crash nodes that run an older
+    /// release.
     pub(crate) async fn propose_seal(&self, group: GroupId, deadline: Instant) -> Result<u64, ApiError> {
         let connected_at = self.pauses.connection();
         let attempt = || async move {
@@ -110,14 +112,14 @@ impl Router {
         self.repeat(attempt, Effect::Changes, deadline).await
     }
 
-    /// Asks this node's consensusd, or that of the leader if this node has no replica.
+    /// Calls this node's consensusd, or the leader's if this node has no replica.
     async fn call_chain(&self, group: GroupId, call: ChainCall) -> Result<ChainReply, ChainError> {
         let (false, Ok(super::Leader::At(_, addr))) = (self.is_here(group), self.leader_of(group)) else {
             return self.calls.chain(group, call).await;
         };
         match self.forward(&addr, Instant::now() + super::FORWARD_LIMIT, Call::Chain { group, call }).await {
             Ok(Reply::Chain(reply)) => reply.map(|reply| *reply),
-            _ => Err(ChainError::NotReady("the partition's leader does not answer".into())),
+            _ => Err(ChainError::NotReady("the partition's leader is not responding".into())),
         }
     }
 
@@ -129,7 +131,7 @@ impl Router {
     ) -> Result<ChainReply, AttemptError> {
         let leader = self.leader_of(group)?;
         if !self.can_ask(&leader) {
-            // Its release is older than chains, or this node has no connection to it.
+            // The leader's release predates chains, or this node is not connected to it.
             if self.has_chain(group) || !self.is_here(group) {
                 return Err(CallError::NotSent.into());
             }
@@ -148,7 +150,8 @@ impl Router {
         }
     }
 
-    /// The chains of all groups, in their order. A partition that is not here is shown as a node that has it sees it: its leader, if that is online.
+    /// Returns the chains of all groups, sorted by group. The view of a partition without a local replica comes from a
+    /// node that hosts it, preferably its leader.
     pub(crate) async fn all_chains(&self) -> Vec<ChainView> {
         let own = self.calls.chains();
         let mut all = BTreeMap::from_iter(own.iter().map(|chain| (chain.group, chain.clone())));
@@ -188,13 +191,13 @@ impl Router {
         self.calls.chains().iter().any(|chain| chain.group == group)
     }
 
-    /// Whether a node has a copy in quarantine.
+    /// Returns whether a node has a quarantined replica.
     pub(crate) fn is_quarantined(&self, node: NodeId) -> bool {
         let chains = self.calls.chains();
         chains.iter().any(|chain| is_quarantined(chain, node))
     }
 
-    /// The error for a request that needs a chain, while there is none.
+    /// Returns the error for a request that needs a chain when there is none.
     pub(crate) fn no_chain(&self) -> ApiError {
         self.chain_error(ChainError::Off).into_api_error()
     }
@@ -203,14 +206,14 @@ impl Router {
         if let (ChainError::Quarantined(cause), true) = (&error, self.is_bft()) {
             return AttemptError::Final(quarantined(cause, true));
         }
-        // The chain of a new cluster begins in a moment.
+        // A new cluster starts its chain shortly, so retry.
         if error == ChainError::Off && !self.view().is_some_and(|view| view.ready) {
             return self.no_group();
         }
         chain_error(error)
     }
 
-    /// Makes attempts until one succeeds or fails for good.
+    /// Retries until an attempt succeeds, fails permanently or reaches the deadline.
     async fn repeat<T, A: Future<Output = Result<T, AttemptError>>>(
         &self,
         attempt: impl Fn() -> A,
@@ -220,7 +223,7 @@ impl Router {
         let Ok(_slot) = self.chain_requests.try_acquire() else {
             return Err(chain_error(ChainError::Overloaded).into_api_error());
         };
-        let mut last_error = ApiError::new(ErrorCode::NotReady, "no answer within timeout_ms");
+        let mut last_error = ApiError::new(ErrorCode::NotReady, "no response within timeout_ms");
         let mut uncertain = false;
         while Instant::now() < deadline {
             match timeout_at(deadline, attempt()).await {
@@ -229,13 +232,13 @@ impl Router {
                 Ok(Err(AttemptError::Uncertain)) | Err(_) => uncertain = true,
                 Ok(Err(why)) => last_error = why.into_api_error(),
             }
-            // The long delay: an attempt may cost each voter a signature.
+            // Use the longer delay, because an attempt may cost each voter a signature.
             self.wait_to_retry(BUSY_RETRY_DELAY, deadline).await;
         }
         if uncertain && effect == Effect::Changes {
-            let what = "no answer within timeout_ms; it may have begun";
+            let what = "no response within timeout_ms; the operation may have started";
             return Err(ApiError::new(ErrorCode::OutcomeUnknown, what).with_remedy(
-                "maree-db-cli tamperlock status shows what is under way. The same command can be repeated.",
+                "Run maree-db-cli tamperlock status to see what is in progress. It is safe to retry the command.",
             ));
         }
         Err(last_error)

@@ -22,14 +22,14 @@ pub(crate) fn is_low_disk(error: &ApiError) -> bool {
 /// The disk space of one node, in bytes.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Space {
-    /// This is 0 only while the free space is unknown.
+    /// Free space. This is 0 only while it is unknown.
     free: u64,
     used: u64,
     pub(crate) put_reserve: u64,
     pub(crate) delete_reserve: u64,
 }
 
-/// What a write does to the stored data, which selects the reserve that applies to it.
+/// The effect of a write on stored data, which selects the reserve that applies to it.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum WriteKind {
     Put,
@@ -139,10 +139,10 @@ impl Router {
         });
         let (kind, code, remedy) = if adds_data {
             let remedy =
-                "Delete keys, or grow the volume. The space of deleted keys comes back after storage.history_ms.";
+                "Delete keys or grow the volume. The space of deleted keys is reclaimed after storage.history_ms.";
             (WriteKind::Put, ErrorCode::QuotaExceeded, remedy)
         } else if txn.ops().any(|op| matches!(op, Op::Delete { .. } | Op::DeleteRange { .. })) {
-            let remedy = "Delete the rest after storage.history_ms, when the space of earlier deletes has come back.";
+            let remedy = "Delete the remaining keys after storage.history_ms, when the space of earlier deletes has been reclaimed.";
             (WriteKind::Delete, ErrorCode::Overloaded, remedy)
         } else {
             return Ok(());
@@ -155,7 +155,7 @@ impl Router {
         let quorum = view.bft.as_ref().map_or(voters.clone().count() / 2 + 1, |bft| bft.quorum);
         let online = voters.filter_map(|(_, node, _)| view.member(*node)).filter(|member| member.online);
         let (low, others): (Vec<_>, Vec<_>) = online.map(|it| it.name.clone()).partition(|name| low.contains(name));
-        // Without a quorum online, the write fails with the error for that.
+        // If no quorum is online, let the write fail with a quorum error instead.
         if others.len() >= quorum || others.len() + low.len() < quorum {
             return Ok(());
         }

@@ -1,4 +1,4 @@
-//! What errors of consensusd, readers and the state machine mean for a request: a retry, or an error for its client.
+//! Maps errors from consensusd, the readers and the state machine to either a retry or a client error.
 
 use super::AttemptError;
 use crate::text::bounded;
@@ -9,17 +9,18 @@ use mareedb_ipc::wire::lasting::inquiry::InquiryError;
 use mareedb_ipc::wire::tamperlock::ChainError;
 use mareedb_ipc::wire::view::{ClusterView, GroupView};
 
-/// Names the members that are down, and a quarantine that keeps this node from leading.
+/// Describes a group without a leader, naming the members that are down and any quarantine that prevents this node from
+/// leading.
 pub(crate) fn no_leader(view: &ClusterView, group: &GroupView) -> String {
     let down: Vec<&str> =
         view.members.iter().filter(|member| !member.online).map(|member| member.name.as_str()).collect();
     let mut why = if down.is_empty() {
-        format!("{} has no leader at this moment", group.id)
+        format!("{} currently has no leader", group.id)
     } else {
         format!("{} has no leader; down: {}", group.id, down.join(", "))
     };
     if view.quarantine.is_some() {
-        why.push_str("; this node's copy is in quarantine, and may not lead (maree-db-cli tamperlock status)");
+        why.push_str("; this node's replica is in quarantine and cannot become leader (see maree-db-cli tamperlock status)");
     }
     why
 }
@@ -28,7 +29,7 @@ pub(crate) fn consensus_error(error: ConsensusError) -> AttemptError {
     match error {
         ConsensusError::Uncertain => AttemptError::Uncertain,
         ConsensusError::NotLeader { .. } => {
-            AttemptError::NotProposed(ErrorCode::NoQuorum, "leadership is moving".into())
+            AttemptError::NotProposed(ErrorCode::NoQuorum, "the leader is changing".into())
         }
         ConsensusError::NoQuorum => {
             AttemptError::NotProposed(ErrorCode::NoQuorum, error.to_string())
@@ -36,23 +37,23 @@ pub(crate) fn consensus_error(error: ConsensusError) -> AttemptError {
         ConsensusError::NotReady => {
             AttemptError::NotProposed(ErrorCode::NotReady, error.to_string())
         }
-        // The log's disk or a reader is behind; a moment later there is capacity.
+        // The log's disk or a reader is lagging. Capacity returns shortly, so retry.
         ConsensusError::Overloaded => AttemptError::NotProposed(
             ErrorCode::Overloaded,
-            "more is asked of the node than its log and its readers take at this moment".into(),
+            "the node is overloaded: its log or its readers cannot keep up".into(),
         ),
         ConsensusError::Refused(why) => {
             AttemptError::Final(ApiError::new(ErrorCode::Unsupported, why))
         }
         ConsensusError::Forbidden(why) => AttemptError::Final(ApiError::new(ErrorCode::Forbidden, why).with_remedy(
-            "This attempt has written nothing. maree-db-cli cluster bft shows the guards, and --sign-key FILE signs a write.")),
+            "This attempt wrote nothing. List the guards with maree-db-cli cluster bft, and sign the write with --sign-key FILE.")),
         ConsensusError::TooLarge(why) => {
             AttemptError::Final(ApiError::new(ErrorCode::ValueTooLarge, why))
         }
     }
 }
 
-/// `stale`: the read was one of this node's replica, however far that is.
+/// Classifies a reader's error. `stale` means that the read used the local replica, however far it lags.
 pub(super) fn read_error(error: ReadError, stale: bool) -> AttemptError {
     let message = error.to_string();
     match error {
@@ -60,58 +61,57 @@ pub(super) fn read_error(error: ReadError, stale: bool) -> AttemptError {
             AttemptError::NotProposed(ErrorCode::NotReady, message)
         }
         ReadError::Compacted { oldest } => {
-            let message = format!("{message}, of {}", mareedb_api::time::show(oldest.unix_ms()));
+            let message = format!("{message}, from {}", mareedb_api::time::show(oldest.unix_ms()));
             AttemptError::Final(ApiError::new(ErrorCode::RevisionCompacted, message))
         }
-        // Another node may have given the revision; it is applied here in a moment.
+        // The revision may come from another node, in which case this node applies it shortly.
         ReadError::FutureRevision { newest } if stale => AttemptError::NotApplied { newest },
         ReadError::FutureRevision { .. } => AttemptError::Final(ApiError::bad_request(message)),
         ReadError::Storage(_) => AttemptError::NotProposed(ErrorCode::NotReady, message),
         ReadError::Restoring => AttemptError::Final(restoring()),
         ReadError::TooLargeToSort { .. } => {
-            let remedy = "Read a smaller range, or put the time into the keys and read with the order key_descending.";
+            let remedy = "Read a smaller range, or include a timestamp in the keys and read with the order key_descending.";
             AttemptError::Final(ApiError::bad_request(message).with_remedy(remedy))
         }
         ReadError::KeyTooLarge { .. } => AttemptError::Final(ApiError::new(ErrorCode::KeyTooLarge, message)),
     }
 }
 
-/// The client's error for an inquiry that is not repeated.
+/// Returns the client error for a local query that is not retried.
 pub(crate) fn inquiry_error(error: InquiryError) -> ApiError {
     match error {
         InquiryError::Read(error) => read_error(error, true).into_api_error(),
         InquiryError::Quarantined(cause) => quarantined(&cause, true),
         InquiryError::PinLost => {
-            ApiError::new(ErrorCode::RevisionCompacted, error.to_string()).with_remedy("Begin the backup anew.")
+            ApiError::new(ErrorCode::RevisionCompacted, error.to_string()).with_remedy("Restart the backup.")
         }
     }
 }
 
 pub(crate) fn restoring() -> ApiError {
-    let why = "a restore is under way, and the cluster serves nothing else until it is whole";
-    let remedy = "Wait for it. If it was broken off, maree-db-cli restore FILE with the same file goes on; restore --abandon keeps what has come.";
+    let why = "a restore is in progress, and the cluster serves no other requests until it completes";
+    let remedy = "Wait for the restore to finish. If it was interrupted, resume it by running maree-db-cli restore FILE with the same file, or run restore --abandon to keep the data restored so far.";
     ApiError::new(ErrorCode::NotReady, why).with_remedy(remedy)
 }
 
 fn not_empty() -> ApiError {
     let why = "the cluster is not empty: it has or had keys or leases, or was split; nothing was restored";
-    let remedy = "Restore into a new cluster: stop all nodes, empty their data directories, and start them. To add the backup's keys to this one: \
-                  maree-db-cli backup cat FILE | maree-db-cli import -";
+    let remedy = "Restore into a new cluster: stop all nodes, empty their data directories, and start them. To add the backup's keys to this cluster instead, run: maree-db-cli backup cat FILE | maree-db-cli import -";
     ApiError::new(ErrorCode::PreconditionFailed, why).with_remedy(remedy)
 }
 
-/// The error for a lease that has ended, or never was.
+/// Returns the error for a lease that has expired, was revoked or never existed.
 pub(crate) fn lease_unknown(lease: u64) -> ApiError {
-    ApiError::new(ErrorCode::NotFound, format!("the lease {lease} has ended, or never was"))
-        .with_remedy("Grant a new one. What was held under the old one is lost; nothing was written.")
+    ApiError::new(ErrorCode::NotFound, format!("lease {lease} has expired, was revoked or never existed"))
+        .with_remedy("Grant a new lease. Keys and locks held under the old lease are lost. This request wrote nothing.")
 }
 
-/// The error of a node whose copy is in quarantine, for this cause.
+/// Returns the error for a request to a quarantined replica.
 pub(super) fn quarantined(cause: &str, is_bft: bool) -> ApiError {
-    let why = format!("this node's copy is in quarantine: {}", bounded(cause));
-    let forwards = if is_bft { "" } else { "; writes and linearizable reads are forwarded by this one, too" };
+    let why = format!("this node's replica is in quarantine: {}", bounded(cause));
+    let forwards = if is_bft { "" } else { "; this node still forwards writes and linearizable reads" };
     ApiError::new(ErrorCode::NotReady, why)
-        .with_remedy(format!("Ask another node{forwards}. maree-db-cli tamperlock status shows how it heals."))
+        .with_remedy(format!("Send the request to another node{forwards}. Run maree-db-cli tamperlock status to follow the repair."))
 }
 
 pub(super) fn chain_error(error: ChainError) -> AttemptError {
@@ -122,23 +122,23 @@ pub(super) fn chain_error(error: ChainError) -> AttemptError {
         ChainError::Quarantined(cause) => return AttemptError::Final(quarantined(&cause, false)),
         ChainError::Off => (
             ErrorCode::PreconditionFailed,
-            "Finish the upgrade when all nodes run this release: maree-db-cli cluster finalize.",
+            "When all nodes are on this release, finish the upgrade with maree-db-cli cluster finalize.",
         ),
         ChainError::NotReached { .. } => (
             ErrorCode::NotFound,
-            "Ask for no more than a checkpoint of this cluster covers. If one has covered it, history is lost: see docs/tamperlock.md.",
+            "Request only what a checkpoint of this cluster covers. If a checkpoint did cover this request, history has been lost: see docs/tamperlock.md.",
         ),
         ChainError::NoSuchWrite => (
             ErrorCode::NotFound,
-            "Give the revision that the write was answered with. If the keys are split, name one that it wrote, too.",
+            "Pass the revision that the write returned. If the cluster has several partitions, also pass a key that it wrote.",
         ),
         ChainError::Pruned { .. } => (
             ErrorCode::RevisionCompacted,
-            "Use the receipt or checkpoint that was kept then. storage.proofs_bytes says how many leaves a node keeps; sizes that are multiples of 256 can be compared for ever.",
+            "Use the receipt or checkpoint that you saved at the time. storage.proofs_bytes limits how many leaves a node retains; chain sizes that are multiples of 256 can always be compared.",
         ),
         ChainError::BeforeChain { .. } => (
             ErrorCode::RevisionCompacted,
-            "A write from before the chain has no receipt. Write the key again to get one.",
+            "A write that predates the chain has no receipt. Write the key again to get one.",
         ),
         ChainError::Invalid(_) => (ErrorCode::BadRequest, ErrorCode::BadRequest.remedy()),
         ChainError::Overloaded => (ErrorCode::Overloaded, ErrorCode::Overloaded.remedy()),
@@ -162,16 +162,17 @@ pub(super) fn refusal(outcome: Outcome) -> ApiError {
         Outcome::NotEmpty => not_empty(),
         Outcome::Invalid { message } => ApiError::bad_request(message),
         Outcome::Unsupported => ApiError::new(ErrorCode::Unsupported, "the command is not supported"),
-        // A copy was applied, and its outcome dropped: only possible after the deadline.
-        Outcome::BelowLowWater => ApiError::new(ErrorCode::OutcomeUnknown, "the request was given up"),
+        // A duplicate was applied and its outcome discarded, which can happen only after the deadline.
+        Outcome::BelowLowWater => ApiError::new(ErrorCode::OutcomeUnknown, "the request was abandoned after its deadline, and its outcome is unknown"),
         other => ApiError::new(ErrorCode::OutcomeUnknown, format!("unexpected outcome {other:?}")),
     }
 }
 
-/// The error of a write that changes no data, and only serves a read: nothing is uncertain to the client.
+/// Converts the error of an internal write that only supports a read. Such a write changes no data, so the client must
+/// not see an unknown outcome.
 pub(crate) fn as_read_error(error: ApiError) -> ApiError {
     match error.code {
-        ErrorCode::OutcomeUnknown => ApiError::new(ErrorCode::NoQuorum, "the leader did not answer in time"),
+        ErrorCode::OutcomeUnknown => ApiError::new(ErrorCode::NoQuorum, "the leader did not respond in time"),
         _ => error,
     }
 }

@@ -14,7 +14,7 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout_at};
 
 impl Router {
-    /// A hash of the groups' leaders, to notice changes.
+    /// Returns a hash of all groups' leaders, used to detect leader changes.
     pub fn leaders_hash(&self) -> u64 {
         let view = self.view();
         let groups = view.iter().flat_map(|view| &view.groups);
@@ -49,17 +49,17 @@ impl Router {
         }
     }
 
-    /// Until when a command of this connection may be proposed whose client waits until `deadline`.
+    /// Returns the latest time at which a command from this connection may be proposed, given the client's `deadline`.
     pub(crate) fn permit(&self, connected_at: ConnectedAt, deadline: Instant) -> Result<Until, AttemptError> {
         // ONCE-2
         let until = self.pauses.permit(connected_at).ok_or_else(|| {
-            let why = "this node has stood still, and this came over a connection from before, where it may have waited for long; nothing was done";
+            let why = "the request was rejected and not executed: this node was paused, and the connection predates the pause";
             let error = ApiError::new(ErrorCode::NotReady, why);
-            AttemptError::Final(error.with_remedy("Send it again over a new connection."))
+            AttemptError::Final(error.with_remedy("Retry on a new connection."))
         })?;
         let left = deadline.saturating_duration_since(Instant::now());
         if left.is_zero() {
-            let why = "its time was over before it could be proposed";
+            let why = "the request timed out before it could be proposed";
             return Err(AttemptError::NotProposed(ErrorCode::NotReady, why.into()));
         }
         Ok(until.min(Until::after(self.pauses.check(), left)))
@@ -96,8 +96,8 @@ impl Router {
         }
     }
 
-    /// Awaits a leader's answer, unless another one takes its place: the old one may wait for its disk, or for nodes that do not listen to
-    /// it any more, and the new one can be asked the same at once (ONCE-1).
+    /// Awaits a leader's response, giving up if the leader changes. The old leader may be blocked on its disk or on
+    /// nodes that no longer follow it, while the request can safely be retried on the new leader immediately (ONCE-1).
     pub(super) async fn unless_leader_changes<T>(
         &self,
         group: GroupId,
@@ -111,7 +111,7 @@ impl Router {
         }
     }
 
-    /// Waits until a group has another leader than this one, if any.
+    /// Waits until the group has a leader other than `current`.
     pub(super) async fn other_leader(&self, group: GroupId, than: Option<&Leader>) {
         let mut view = self.calls.watch_view();
         loop {
@@ -122,11 +122,11 @@ impl Router {
                 break;
             }
         }
-        // No more views: the process ends.
+        // The view channel is closed, so the process is exiting.
         std::future::pending().await
     }
 
-    /// Has another node carry out a call.
+    /// Forwards a call to another node.
     pub(crate) fn forward(
         &self,
         addr: &str,
@@ -136,7 +136,7 @@ impl Router {
         self.forward_for(None, None, addr, deadline, call)
     }
 
-    /// [`Router::forward`] for a client's request, to this node.
+    /// Forwards a call like [`Router::forward`], and records the hop to `node` in the request's trace.
     pub(super) async fn forward_for(
         &self,
         trace: Option<&Trace<'_>>,
@@ -156,12 +156,12 @@ impl Router {
         reply.map_err(AttemptError::from)
     }
 
-    /// Whether this node leads a group. In BFT mode each one does, while there is a quorum.
+    /// Returns whether this node leads a group. In BFT mode every node counts as the leader while there is a quorum.
     pub(crate) fn leads(&self, group: GroupId) -> bool {
         self.leader_of(group).is_ok_and(|leader| leader == Leader::Here)
     }
 
-    /// Whether a leader's node knows the question for a read index.
+    /// Returns whether the leader is this node, or a connected node whose release supports read index requests.
     pub(super) fn can_ask(&self, leader: &Leader) -> bool {
         match leader {
             Leader::Here => true,
@@ -169,15 +169,16 @@ impl Router {
         }
     }
 
-    /// A node of release 0.1 would end the stream over a call that it does not know, and with it all that others wait for.
+    /// Rejects a call to a node on release 0.1. That node would close the stream on an unknown call, failing all other
+    /// pending calls.
     pub(crate) fn check_release(&self, addr: &str) -> Result<(), AttemptError> {
         let view = self.view();
         let mut members = view.iter().flat_map(|view| &view.members);
         match members.find(|member| member.addr == addr) {
             Some(old) if !old.version.is_empty() && !is_release(&old.version, 0, 2) => {
-                let what = format!("{} runs {}, which does not know this", old.name, old.version);
+                let what = format!("{} runs version {}, which does not support this request", old.name, old.version);
                 let error = ApiError::new(ErrorCode::PreconditionFailed, what);
-                let remedy = "Upgrade it first. If it leads: maree-db-cli cluster transfer-leadership moves that to an upgraded node.";
+                let remedy = "Upgrade that node first. If it is the leader, you can move leadership to an upgraded node with maree-db-cli cluster transfer-leadership.";
                 Err(AttemptError::Final(error.with_remedy(remedy)))
             }
             _ => Ok(()),

@@ -1,7 +1,8 @@
-//! Who may use a lease (ACCESS-8), and how a write makes its partition adopt one.
+//! Authorizes the use of leases (ACCESS-8), and makes a write's partition adopt the leases that it uses.
 //!
-//! A lease belongs to the user who granted it. Renewing it keeps its keys alive, and revoking it deletes them and makes their `on_expiry`
-//! puts, so both need the current permission to write those keys. A lease without a user belongs to everybody who has that permission.
+//! A lease belongs to the user who granted it. Renewing it keeps its keys alive, and revoking it deletes them and runs
+//! their `on_expiry` puts, so both require current write permission for those keys. A lease without an owner may be
+//! used by any caller with that permission.
 
 use super::{Part, Router, lease_unknown, unexpected_answer};
 use crate::auth::audit::{Entry, Event, Subject};
@@ -17,10 +18,10 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use tokio::time::Instant;
 
-/// Items of a revoked lease that the audit log names.
+/// Maximum number of a revoked lease's items to list in the audit log.
 const AUDITED_ITEMS_MAX: usize = 1_000;
 
-/// What a request does with a lease.
+/// The way in which a request uses a lease.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum LeaseUse {
     Look,
@@ -40,22 +41,23 @@ impl LeaseUse {
     }
 }
 
-/// The keys that the end of an item changes.
+/// Returns the keys that change when an item expires.
 fn changed_by_end(item: &Item) -> impl Iterator<Item = &Bytes> {
     let put = item.expiry.as_ref().and_then(|expiry| expiry.on_expiry.as_ref());
     std::iter::once(&item.key).chain(put.map(|put| &put.key).filter(|key| **key != item.key))
 }
 
-/// Whether the end of an item changes a key that the caller may not write.
+/// Returns whether an item's expiry changes a key that the caller may not write.
 pub(crate) fn is_forbidden(item: &Item, grant: &Grant, owner: &str, used: LeaseUse) -> bool {
-    // Another user, who may write all keys, has left it to the owner when the item is deleted. Its put must not get the owner's name.
+    // By attaching the item, another user who may write all keys has let the lease's owner decide when it is deleted.
+    // Its `on_expiry` put, however, must not be attributed to the owner.
     let has_put = item.expiry.as_ref().is_some_and(|expiry| expiry.on_expiry.is_some());
     let is_delegated =
         !owner.is_empty() && !item.by.is_empty() && item.by != owner && (used == LeaseUse::Renew || !has_put);
     !is_delegated && changed_by_end(item).any(|key| !grant.writes(Keys::One(key)))
 }
 
-/// The lease at whose end an operation schedules a put.
+/// Returns the lease, if any, on whose expiry the operation schedules a put.
 fn lease_with_put(op: &Op) -> Option<u64> {
     let life = match op {
         Op::PutExpiring { life, on_expiry: Some(_), .. } => *life,
@@ -70,8 +72,8 @@ pub(crate) fn writes_all(grant: &Grant) -> bool {
 }
 
 impl Router {
-    /// Checks that the caller may use a lease. One that has ended is left to the request, whose retry gets its first outcome. The keys of
-    /// an owner who renews are left to `LeaseService::allow_renewal`.
+    /// Checks that the caller may use a lease. A lease that no longer exists passes the check, so that a retried
+    /// request still gets its original outcome. When the owner renews, `LeaseService::allow_renewal` checks the keys.
     pub(crate) async fn allow_lease(
         &self,
         who: &Who,
@@ -93,7 +95,7 @@ impl Router {
                 who,
                 &grant,
                 used.call(),
-                &format!("use the lease {lease}, which is somebody else's"),
+                &format!("use lease {lease}, which belongs to another user"),
             ));
         }
         let fresh = match used {
@@ -106,13 +108,15 @@ impl Router {
         if forbidden.is_empty() { Ok(grant) } else { Err(self.deny_keys_of_lease(who, &grant, lease, used)) }
     }
 
-    /// The error does not name a key, because the caller may not read it.
+    /// Denies the use of a lease because of its keys. The error names no key, because the caller may lack permission to
+    /// read it.
     pub(crate) fn deny_keys_of_lease(&self, who: &Who, grant: &Grant, lease: u64, used: LeaseUse) -> ApiError {
-        let what = format!("use the lease {lease} without the permission to write all of its keys");
+        let what = format!("use lease {lease} without permission to write all of its keys");
         self.deny(who, grant, used.call(), &what)
     }
 
-    /// Checks again that the caller may revoke a lease, if that is what a transaction does. The policy may have changed while it waited.
+    /// Repeats the permission check for a transaction that revokes a lease, because the policy may have changed while
+    /// it waited.
     pub(crate) async fn allow_revoking(&self, who: &Who, txn: &Txn, deadline: Instant) -> Result<(), ApiError> {
         match txn.success[..] {
             [Op::Revoke { lease }] => self.allow_lease(who, lease, LeaseUse::Revoke, deadline).await.map(drop),
@@ -136,7 +140,7 @@ impl Router {
             for lease in txn.ops().filter_map(lease_with_put) {
                 // The put would be recorded under the name of the user who revokes the lease.
                 if self.owner_of(lease, deadline).await?.is_some_and(|owner| !owner.is_empty() && owner != grant.user) {
-                    let what = format!("set on_expiry with the lease {lease}, which is somebody else's");
+                    let what = format!("set on_expiry with lease {lease}, which belongs to another user");
                     return Err(self.deny(who, grant, LeaseUse::Attach.call(), &what));
                 }
             }
@@ -144,7 +148,7 @@ impl Router {
         Ok(())
     }
 
-    /// Begins the audit lines for the keys that the revocation of a lease changes.
+    /// Starts the audit entry for the keys that revoking a lease changes.
     pub(crate) async fn audit_revocation(
         &self,
         who: &Who,
@@ -164,25 +168,27 @@ impl Router {
         self.audit.begin(who, &grant.user, LeaseUse::Revoke.call(), subjects.collect())
     }
 
-    /// Returns the user who granted a lease, which is empty if there was none; `None`: the lease has ended.
+    /// Returns the user who granted a lease, an empty string if it has no owner, or `None` if the lease no longer
+    /// exists.
     pub(crate) async fn owner_of(&self, lease: u64, deadline: Instant) -> Result<Option<String>, ApiError> {
         let find = async |fresh| {
             let first = self.leases_from(lease, 1, fresh, deadline).await?.pop();
             Ok::<_, ApiError>(first.filter(|first| first.id == lease).map(|first| first.by))
         };
-        // The owner never changes, so this node's copy will do once it has the lease.
+        // The owner never changes, so the local replica is sufficient once it has the lease.
         if let Some(owner) = find(Fresh::Local).await? {
             return Ok(Some(owner));
         }
-        // A lease's id is the revision of its grant. A larger one may be granted to anybody before this request takes effect.
+        // A lease's id is the revision of its grant. A future id could be granted to any user before this request takes
+        // effect.
         if lease > self.replica_status(Fresh::Linearizable, deadline).await?.revision.0 {
             return Err(lease_unknown(lease));
         }
         find(Fresh::Linearizable).await
     }
 
-    /// Returns the items of a lease that are wanted, without their values. Each partition is read until it has given `limit`.
-    /// `deadline` is asked for each page.
+    /// Returns the items of a lease that match `is_wanted`, without their values. Each partition is read until it has
+    /// yielded `limit` items. `deadline` is called for each page.
     pub(crate) async fn lease_items(
         &self,
         lease: u64,
@@ -208,7 +214,7 @@ impl Router {
         Ok(self.in_each(&[Default::default()], deadline(), read).await?.concat())
     }
 
-    /// Has the partition of a key adopt the leases of a transaction that still live. Returns whether there was one.
+    /// Makes the partition of `key` adopt the transaction's live leases. Returns whether it adopted any.
     pub(crate) async fn adopt_leases(&self, key: &Bytes, txn: &Txn, deadline: Instant) -> Result<bool, ApiError> {
         let mut has_adopted = false;
         for lease in leases_of(txn).into_iter().filter(|_| !self.part_of(key).is_first()) {
@@ -246,7 +252,7 @@ impl Router {
     }
 }
 
-/// The leases that a transaction gives to keys.
+/// Returns the leases to which a transaction attaches keys.
 fn leases_of(txn: &Txn) -> BTreeSet<u64> {
     let life = |op: &Op| match op {
         Op::PutExpiring { life, .. } => Some(*life),

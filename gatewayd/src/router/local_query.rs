@@ -1,4 +1,5 @@
-//! Inquiries: what a replica is asked besides keys, this node's if it has one. And whether the cluster has the level that most of them need.
+//! Local queries, which read replica state other than keys, from this node's replica if it has one. This module also
+//! waits for the format level that most of these queries require.
 
 use super::errors::{consensus_error, inquiry_error};
 use super::{AttemptError, BUSY_RETRY_DELAY, Leader, Part, RETRY_DELAY, Router};
@@ -14,21 +15,23 @@ use mareedb_ipc::wire::{FIRST_DATA_GROUP, GroupId, NodeId};
 use std::pin::pin;
 use tokio::time::{Instant, timeout_at};
 
-/// A reader that has not answered so long after its time counts as gone.
+/// A reader that has not responded this long after its deadline is considered down.
 const ANSWER_LIMIT: std::time::Duration = std::time::Duration::from_secs(1);
 
-/// The error for the answer to another question. Both daemons are one executable.
+/// Returns the error for a response that does not match its query. This should not happen, because both daemons run the
+/// same executable.
 pub(crate) fn unexpected_answer() -> ApiError {
-    ApiError::new(ErrorCode::NotReady, "storaged has answered another question")
+    ApiError::new(ErrorCode::NotReady, "internal error: the response from storaged does not match the query")
 }
 
 impl Router {
-    /// Waits until all members know watches, expiry and the rest of level 3: a new cluster does a moment after it has formed.
+    /// Waits until all members support format level 3, which includes watches and expiry. A new cluster reaches it
+    /// shortly after forming.
     pub(crate) async fn await_watch_level(&self, deadline: Instant) -> Result<(), ApiError> {
         self.await_level(WATCH_LEVEL, deadline).await
     }
 
-    /// The same for any level.
+    /// Waits until the cluster has reached the given format level.
     pub(crate) async fn await_level(&self, level: u32, deadline: Instant) -> Result<(), ApiError> {
         loop {
             let view = self.view();
@@ -41,9 +44,9 @@ impl Router {
                 .is_some_and(|view| view.can_finalize || view.members.iter().any(|it| is_old(&it.version)));
             let is_late = Instant::now() >= deadline;
             if is_upgraded || (is_late && view.is_some_and(|view| view.ready)) {
-                let why = "this needs an upgrade that is finished, and this cluster's is not; nothing was done";
+                let why = "the request was not executed: this feature is unavailable until the cluster's upgrade is finalized";
                 return Err(ApiError::new(ErrorCode::Unsupported, why)
-                    .with_remedy("When all nodes run this release and are up: maree-db-cli cluster finalize."));
+                    .with_remedy("When all nodes are online and on this release, run maree-db-cli cluster finalize."));
             }
             if is_late {
                 return Err(self.not_ready());
@@ -52,7 +55,7 @@ impl Router {
         }
     }
 
-    /// Asks the first partition, where leases live and which a restore fills.
+    /// Queries the first partition, which holds the leases and receives a restore.
     pub(crate) async fn inquire(
         &self,
         question: Question,
@@ -62,7 +65,7 @@ impl Router {
         self.inquire_group((FIRST_DATA_GROUP, 0), question, fresh, deadline).await
     }
 
-    /// Asks a partition, unless it is [`super::outdated`].
+    /// Queries a partition. Fails with [`super::outdated`] if it has been split.
     pub(crate) async fn inquire_in(
         &self,
         part: &Part,
@@ -73,7 +76,7 @@ impl Router {
         self.inquire_group((part.group, part.range.epoch), question, fresh, deadline).await
     }
 
-    /// Asks again and again, until the answer is for good or `deadline` has come.
+    /// Queries a group, retrying until the result is final or `deadline` passes.
     async fn inquire_group(
         &self,
         (group, epoch): (GroupId, u64),
@@ -81,7 +84,7 @@ impl Router {
         fresh: Fresh,
         deadline: Instant,
     ) -> Result<Answer, ApiError> {
-        let timed_out = ApiError::new(ErrorCode::NotReady, "this node's copy did not answer in time");
+        let timed_out = ApiError::new(ErrorCode::NotReady, "this node's replica did not respond in time");
         let inquiry = Inquiry { group, epoch, min_index: 0, question };
         self.retry(|| self.try_inquiry(inquiry.clone(), fresh, deadline), timed_out, deadline).await
     }
@@ -116,7 +119,7 @@ impl Router {
         })
     }
 
-    /// The node whose replica of a group is asked: the leader's. `None`: this one.
+    /// Returns the node to query for a group: `None` for the local replica, or the leader if there is no local replica.
     fn replica_node(&self, group: GroupId) -> Result<Option<NodeId>, AttemptError> {
         Ok(match (self.is_here(group), self.leader_of(group)) {
             (true, _) | (_, Ok(Leader::Here)) => None,
@@ -125,7 +128,8 @@ impl Router {
         })
     }
 
-    /// [`Router::replica_node`] with this node's id in the place of `None`; `None`: no node can be asked.
+    /// Returns the id of the node that [`Router::replica_node`] selects, even if it is this node, or `None` if no node
+    /// can be queried.
     pub(crate) fn node_for(&self, group: GroupId) -> Option<NodeId> {
         self.replica_node(group).ok()?.or(Some(self.view().and_then(|view| view.me.id).unwrap_or(NodeId(0))))
     }
@@ -157,7 +161,8 @@ impl Router {
         }
     }
 
-    /// Asks a node's replica once. `waits`: for a change, until `until`. Without an answer it counts as not far enough.
+    /// Queries a node's replica once. If `waits` is set, waits for a change until `until`. A missing response is
+    /// reported as `NotApplied`.
     pub(crate) async fn ask_node(
         &self,
         node: NodeId,
@@ -171,7 +176,7 @@ impl Router {
         }
     }
 
-    /// How far the first partition is.
+    /// Returns the replica status of the first partition.
     pub(crate) async fn replica_status(&self, fresh: Fresh, deadline: Instant) -> Result<ReplicaStatus, ApiError> {
         match self.inquire(Question::Status, fresh, deadline).await? {
             Answer::Status(status) => {
@@ -182,7 +187,7 @@ impl Router {
         }
     }
 
-    /// [`Router::replica_status`], once the replica has logged level 3.
+    /// Returns [`Router::replica_status`] once the replica has logged format level 3.
     pub(crate) async fn status_at_watch_level(
         &self,
         fresh: Fresh,
@@ -196,7 +201,7 @@ impl Router {
             }
             if self.is_bft() && status.level > 0 {
                 let why =
-                    "this cluster was formed in BFT mode by a build without watches, and its level cannot be raised";
+                    "this cluster was formed in BFT mode by a build without watches, and its format level cannot be raised";
                 let remedy = "Take a backup, and restore it into a new cluster.";
                 return Err(ApiError::new(ErrorCode::Unsupported, why).with_remedy(remedy));
             }

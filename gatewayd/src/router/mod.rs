@@ -1,5 +1,5 @@
-//! Routing and retries: a request goes to its group's leader, and again with the same id whenever the answer is lost, until its deadline.
-//! The state machine applies each id once.
+//! Request routing and retries. A request is sent to its group's leader, and resent with the same id whenever the
+//! response is lost, until its deadline. The state machine applies each id only once.
 
 mod authorize;
 mod chain;
@@ -46,26 +46,27 @@ use tokio::sync::Semaphore;
 use tokio::time::Instant;
 use trace::Trace;
 
-/// Delay before the next attempt, unless a new view comes first.
+/// Delay before the next attempt, unless a new view arrives first.
 pub(crate) const RETRY_DELAY: Duration = Duration::from_millis(10);
-/// Delay after a refusal for overload.
+/// Delay before retrying a request that was rejected because of overload.
 const BUSY_RETRY_DELAY: Duration = Duration::from_millis(100);
-/// Time limit of a sent call, so that another leader can be tried.
+/// Timeout for a forwarded call once it is sent, so that another leader can be tried.
 pub(crate) const FORWARD_LIMIT: Duration = Duration::from_secs(5);
 
-/// Byte budget of request bodies, in bodies of the largest size.
+/// The byte budget for request bodies, as a multiple of the largest body.
 const LARGEST_BODIES: usize = 16;
-/// Byte budget of answers, likewise. They are longer, and leave as slowly as clients read.
+/// The byte budget for responses, as a multiple of the largest body. Responses are larger than requests and are freed
+/// only as fast as clients read.
 const LARGEST_ANSWERS: usize = 32;
-/// The same for the messages of watches.
+/// The byte budget for watch messages, as a multiple of the largest body.
 const LARGEST_WATCH_MESSAGES: usize = 24;
 
-/// Remedy of a drained node.
-const UNDRAIN: &str = "Ask another node. maree-db-cli cluster undrain NAME, or a restart of the node, ends it.";
+/// The remedy in errors from a drained node.
+const UNDRAIN: &str = "Use another node. To cancel the drain, run maree-db-cli cluster undrain NAME or restart the node.";
 
 pub(crate) fn about_to_stop() -> ApiError {
     let why = "this node is about to stop";
-    ApiError::new(ErrorCode::NotReady, why).with_remedy("Ask another node.")
+    ApiError::new(ErrorCode::NotReady, why).with_remedy("Send the request to another node.")
 }
 
 fn body_bytes_max(config: &Config) -> usize {
@@ -73,37 +74,37 @@ fn body_bytes_max(config: &Config) -> usize {
     max.saturating_mul(2).saturating_add(64 << 10)
 }
 
-/// What all requests need: calls to other daemons and nodes, limits, counters.
+/// Routes requests and holds the state that they share: connections to other daemons and nodes, limits and metrics.
 pub struct Router {
     calls: Arc<Calls>,
     peers: Arc<Peers>,
     sessions: Arc<Sessions>,
     read_indexes: Arc<ReadIndexes>,
-    /// Limit of requests in flight.
+    /// Limits the number of requests in flight.
     pub admission: Admission,
     /// Slots for reads that wait for a future revision.
     revision_waits: Semaphore,
-    /// Slots for requests about chains.
+    /// Slots for chain requests.
     chain_requests: Semaphore,
-    /// Byte budget of request bodies.
+    /// Byte budget for request bodies.
     pub request_bytes: Arc<ByteBudget>,
-    /// Byte budget of answers that clients have not read.
+    /// Byte budget for responses that clients have not read yet.
     pub answer_bytes: Arc<ByteBudget>,
-    /// Memory for the messages of watches.
+    /// Byte budget for watch messages.
     pub watch_bytes: crate::limits::responses::WatchBudget,
     /// The configuration that this process was started with.
     pub config: Config,
-    /// Pauses of this node.
+    /// Detects pauses of this node.
     pub pauses: Arc<Pauses>,
     /// Phase of this node's shutdown.
     pub shutdown: Shutdown,
     /// Counters and histograms of requests.
     pub metrics: crate::telemetry::metrics::Metrics,
-    /// Who may do what.
+    /// Authentication and authorization state.
     pub access: crate::auth::Access,
     pub(crate) audit: crate::auth::audit::Audit,
     pub(crate) disk_space: disk_space::DiskSpace,
-    /// The highest revision that a partition has told this node.
+    /// The highest revision that any partition has reported to this node.
     highest_seen: std::sync::atomic::AtomicU64,
     pub(crate) checked_leases: crate::auth::CheckedLeases,
 }
@@ -120,26 +121,26 @@ pub(crate) enum AttemptError {
     NotProposed(ErrorCode, String),
     /// The command may have been proposed.
     Uncertain,
-    /// The revision to be read is not applied here.
+    /// This node has not applied the requested revision yet.
     NotApplied {
-        /// The newest one that is.
+        /// The newest applied revision.
         newest: Revision,
     },
-    /// Another attempt would fail, too.
+    /// The failure is permanent, so retrying would not help.
     Final(ApiError),
 }
 
 impl AttemptError {
-    /// The client's error if there is no further attempt.
+    /// Converts this into the error for the client when no further attempt is made.
     pub(crate) fn into_api_error(self) -> ApiError {
         match self {
             AttemptError::NotProposed(code, why) => ApiError::new(code, why),
-            AttemptError::Uncertain => ApiError::new(ErrorCode::OutcomeUnknown, "the leader did not answer"),
+            AttemptError::Uncertain => ApiError::new(ErrorCode::OutcomeUnknown, "the leader did not respond"),
             AttemptError::NotApplied { newest } => ApiError::new(
                 ErrorCode::NotReady,
                 format!("nothing newer than revision {newest} has been applied on this node"),
             )
-            .with_remedy("Ask again, or ask another node, which may have it."),
+            .with_remedy("Retry, or send the request to another node, which may already have the revision."),
             AttemptError::Final(error) => error,
         }
     }
@@ -157,7 +158,7 @@ impl From<CallError> for AttemptError {
 }
 
 impl Router {
-    /// Takes all limits from the configuration.
+    /// Creates a router with the limits in `config`.
     pub fn new(calls: Arc<Calls>, peers: Arc<Peers>, sessions: Arc<Sessions>, config: Config) -> Arc<Router> {
         peers.tls.configure(&config);
         if config.cluster.bft_mode {
@@ -191,7 +192,7 @@ impl Router {
         })
     }
 
-    /// Calls to this node's consensusd and readers.
+    /// Returns the client for this node's consensusd and readers.
     pub fn calls(&self) -> &Calls {
         &self.calls
     }
@@ -204,28 +205,29 @@ impl Router {
         self.peers.clone()
     }
 
-    /// Takes a slot among the requests in flight.
+    /// Acquires an admission slot for a request.
     ///
     /// # Errors
-    /// OVERLOADED: all slots are taken.
+    /// Returns OVERLOADED if all slots are in use.
     pub fn admit(&self, kind: Kind) -> Result<Slot<'_>, ApiError> {
         self.admission.take(kind).ok_or_else(|| self.overloaded())
     }
 
-    /// The error when all slots are taken.
+    /// Returns the error for a request that finds all slots in use.
     pub fn overloaded(&self) -> ApiError {
         ApiError::new(
             ErrorCode::Overloaded,
-            "this node has as many requests in flight as it serves in good time (limits.requests_in_flight_max, limits.queueing_target_ms)",
+            "this node is overloaded: too many requests are in flight (limits.requests_in_flight_max, limits.queueing_target_ms)",
         )
     }
 
-    /// Largest body or message, in bytes. JSON with base64 is a third longer than what it carries; exact limits are checked later.
+    /// Returns the maximum size of a body or message in bytes. It is generous because base64 in JSON adds a third; the
+    /// exact limits are checked later.
     pub fn body_bytes_max(&self) -> usize {
         body_bytes_max(&self.config)
     }
 
-    /// The error for a larger one, which `what` names.
+    /// Returns the error for an oversized body or message, which `subject` names.
     pub fn too_large(&self, what: &str) -> ApiError {
         let max = self.config.limits.request_bytes_max;
         ApiError::new(
@@ -234,12 +236,12 @@ impl Router {
         )
     }
 
-    /// Whether there is no capacity for the largest answer at this moment.
+    /// Returns whether the response budget currently has no capacity for the largest response.
     pub(crate) fn answer_bytes_are_full(&self) -> bool {
         self.answer_bytes.is_full(self.body_bytes_max())
     }
 
-    /// The cluster as consensusd has reported it last; `None` until it has.
+    /// Returns the latest cluster view from consensusd, or `None` if it has not reported one yet.
     pub fn view(&self) -> Option<Arc<ClusterView>> {
         self.calls.view()
     }
@@ -249,29 +251,30 @@ impl Router {
         self.config.cluster.bft_mode
     }
 
-    /// Refuses what only BFT mode has.
+    /// Rejects a BFT-only feature unless the node runs in BFT mode.
     pub(crate) fn require_bft(&self, what: &str) -> Result<(), ApiError> {
         if self.is_bft() {
             return Ok(());
         }
         let error =
-            ApiError::new(ErrorCode::Unsupported, format!("{what} need BFT mode, and this cluster is in Raft mode"));
-        Err(error.with_remedy("See docs/bft.md. In Raft mode a receipt proves a write: docs/receipts.md."))
+            ApiError::new(ErrorCode::Unsupported, format!("{what} need BFT mode, but this cluster is in Raft mode"));
+        Err(error.with_remedy("See docs/bft.md. In Raft mode, use a receipt to prove a write: see docs/receipts.md."))
     }
 
-    /// The partition of a key, and whether this node has a replica of it that can be read.
+    /// Returns the partition of a key, and whether this node has a readable replica of it.
     fn group_of(&self, key: &[u8]) -> Result<(Part, bool), AttemptError> {
         let view = self.view();
         let group = view.as_ref().and_then(|view| view.partition_of(key));
         group.map(|group| (Part::of(group), group.is_here())).ok_or_else(|| self.no_group())
     }
 
-    /// Whether this node's replica of a group can be read, as far as the view knows.
+    /// Returns whether this node has a readable replica of a group, assuming so if the view does not list the group.
     pub(crate) fn is_here(&self, group: GroupId) -> bool {
         self.view().is_none_or(|view| view.group(group).is_none_or(|group| group.is_here()))
     }
 
-    /// The error while this node does not serve: no report of consensusd yet, a cluster that is forming, a quarantine, or groups that are not up.
+    /// Returns an error that explains why this node is not serving: for example, consensusd has not reported yet, the
+    /// cluster is forming, the replica is quarantined, or groups are starting.
     pub fn not_ready(&self) -> ApiError {
         let view = self.view();
         if let Some(cause) = view.as_ref().and_then(|view| view.quarantine.as_ref()) {
@@ -282,40 +285,43 @@ impl Router {
             Some(view) => match (&view.refused, &view.forming) {
                 (Some(refused), _) => refused.message.clone(),
                 (None, Some(forming)) => format!("the cluster is forming: {}", forming.message),
-                (None, None) if view.lacks_data => "this node still gets its copy of the data".to_owned(),
+                (None, None) if view.lacks_data => "this node is still receiving its copy of the data".to_owned(),
                 (None, None) if let Some(bft) = view.bft.as_ref().filter(|bft| !bft.has_quorum) => {
                     crate::diagnostics::bft::halted(&view, bft)
                 }
                 (None, None) if !self.is_bft() && view.groups.iter().any(|group| group.leader.is_none()) => {
                     "no leader is known".to_owned()
                 }
-                (None, None) => "the replicas of this node are starting".to_owned(),
+                (None, None) => "this node's replicas are starting".to_owned(),
             },
         };
         let error = ApiError::new(ErrorCode::NotReady, why);
         if self.is_refused() {
-            return error.with_remedy("Ask another node; maree-db-cli cluster status shows what this one needs.");
+            return error.with_remedy("Use another node. Run maree-db-cli cluster status to see how to fix this one.");
         }
         error
     }
 
-    /// Whether this node has no copy to read from: it was added and does not have all of the data yet, or its copy is in quarantine.
+    /// Returns whether this node has no readable replica, because it was recently added and is still receiving data, or
+    /// is quarantined.
     fn lacks_data(&self) -> bool {
         let view = self.view();
         view.is_some_and(|view| view.lacks_data || view.quarantine.is_some())
     }
 
-    /// Whether this node takes no part in a cluster until somebody acts.
+    /// Returns whether this node was rejected and needs an operator's action to participate in a cluster.
     fn is_refused(&self) -> bool {
         self.view().is_some_and(|view| view.refused.is_some())
     }
 
-    /// Whether this node takes no part in its cluster until an operator acts, as after its removal.
+    /// Returns whether this node is excluded from its cluster and not ready until an operator intervenes, for example
+    /// after its removal.
     pub(crate) fn is_shut_out(&self) -> bool {
         self.view().is_some_and(|view| view.refused.is_some() && !view.ready)
     }
 
-    /// [`Router::not_ready`] for an attempt that found no group. Final for a node that was turned away: somebody has to act first.
+    /// Returns [`Router::not_ready`] for an attempt that found no group. The error is final on a rejected node, because
+    /// an operator must intervene first.
     pub(crate) fn no_group(&self) -> AttemptError {
         let why = self.not_ready();
         if self.is_refused() {
@@ -331,7 +337,7 @@ impl Router {
         me.is_some_and(|me| me.draining)
     }
 
-    /// Why load balancers should not send requests here; empty if they should.
+    /// Returns the reason why load balancers should avoid this node, or an empty string if it is ready.
     pub fn not_ready_reason(&self) -> String {
         match self.view() {
             _ if self.is_drained() => "this node is drained".to_owned(),
@@ -340,10 +346,10 @@ impl Router {
         }
     }
 
-    /// Answers a health check.
+    /// Handles a readiness check.
     ///
     /// # Errors
-    /// NOT_READY, with the reason.
+    /// Returns NOT_READY with the reason if the node should not receive requests.
     pub fn check_ready(&self) -> Result<(), ApiError> {
         if self.shutdown.has_begun() {
             return Err(about_to_stop());
@@ -359,7 +365,7 @@ impl Router {
         Err(self.not_ready())
     }
 
-    /// A hop of a request begins now, and of a client's one if there is a trace.
+    /// Starts timing a hop, and records it in the request's trace if there is one.
     fn enter(&self, trace: Option<&Trace<'_>>, hop: Hop, node: Option<NodeId>) -> std::time::Instant {
         let began = std::time::Instant::now();
         if let Some(trace) = trace {
@@ -368,7 +374,7 @@ impl Router {
         began
     }
 
-    /// The hop that began then is over. Returns how long it took.
+    /// Finishes timing a hop and returns its duration.
     fn leave(&self, trace: Option<&Trace<'_>>, hop: Hop, began: std::time::Instant) -> Duration {
         let ended = std::time::Instant::now();
         let took = ended.saturating_duration_since(began);
@@ -379,21 +385,21 @@ impl Router {
         took
     }
 
-    /// The deadline for this `timeout_ms`; 0: the default.
+    /// Converts `timeout_ms` into a deadline. Zero selects the default.
     ///
     /// # Errors
-    /// BAD_REQUEST: it is more than the limit.
+    /// Returns BAD_REQUEST if `timeout_ms` exceeds the limit.
     pub fn deadline(&self, timeout_ms: u64) -> Result<Instant, ApiError> {
         let max = self.config.limits.timeout_ms_max;
         if timeout_ms > max {
-            // The client library reads the limit from these words.
+            // The client library parses the limit from this message.
             return Err(ApiError::bad_request(format!("timeout_ms is {timeout_ms}, at most {max}")));
         }
         let ms = if timeout_ms == 0 { mareedb_api::DEFAULT_TIMEOUT_MS.min(max) } else { timeout_ms };
         Ok(Instant::now() + Duration::from_millis(ms))
     }
 
-    /// `at` names the key in the error.
+    /// Checks that a key is neither empty nor too long. `field` names it in the error.
     pub(crate) fn check_key(&self, at: Arguments<'_>, key: &[u8]) -> Result<(), ApiError> {
         if key.is_empty() {
             return Err(ApiError::bad_request(format!("{at} is empty")));
@@ -401,21 +407,21 @@ impl Router {
         check_length(at, key, self.config.limits.key_bytes_max)
     }
 
-    /// `at` names the value in the error.
+    /// Checks the size of a value. `field` names it in the error.
     pub(crate) fn check_value(&self, at: Arguments<'_>, bytes: u64) -> Result<(), ApiError> {
         let max = self.config.limits.value_bytes_max;
         if bytes > max {
-            return Err(ApiError::new(ErrorCode::ValueTooLarge, format!("{at} has {bytes} bytes, at most {max}")));
+            return Err(ApiError::new(ErrorCode::ValueTooLarge, format!("{at} is {bytes} bytes long; the limit is {max}")));
         }
         Ok(())
     }
 
-    /// Most items of a page for this `limit`; 0: as many as allowed.
+    /// Returns the page size for a requested `limit`. Zero selects the maximum.
     pub fn page_items(&self, limit: u64) -> u32 {
         items_within(limit, self.config.limits.page_items_max)
     }
 
-    /// Empty while there is none.
+    /// Returns the cluster id, or an empty string if there is none yet.
     pub(crate) fn cluster_id(&self) -> String {
         let id = self.view().and_then(|view| view.me.cluster);
         id.map(|id| id.to_string()).unwrap_or_default()

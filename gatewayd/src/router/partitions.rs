@@ -1,4 +1,5 @@
-//! Work in several partitions: which ones a range has, how each is asked, and how their clocks come to one revision.
+//! Operations across partitions: finding the partitions of a range, querying each of them, and advancing their clocks
+//! to a common revision.
 
 use super::errors::refusal;
 use super::scan::merge;
@@ -18,11 +19,11 @@ use mareedb_ipc::wire::{FIRST_DATA_GROUP, GroupId, Revision};
 use std::sync::atomic::Ordering;
 use tokio::time::Instant;
 
-/// Partitions that one request asks at once.
+/// Maximum number of partitions that one request queries concurrently.
 const AT_ONCE: usize = 64;
 const SPLIT_MEANWHILE: &str = "the partition of the key is being split";
 
-/// A partition as this node knows it. It may have been split since: then it refuses what it is asked.
+/// This node's view of a partition. If the partition has since been split, it rejects requests based on this view.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Part {
     pub(crate) group: GroupId,
@@ -34,13 +35,13 @@ impl Part {
         Part { group: group.id, range: group.range.clone() }
     }
 
-    /// Whether leases live here.
+    /// Returns whether this is the first partition, which holds the leases.
     pub(crate) fn is_first(&self) -> bool {
         self.group == FIRST_DATA_GROUP
     }
 }
 
-/// The error of a step whose [`Part`] is out of date. Who gets it looks up the partitions again.
+/// Returns the error for a step whose [`PartitionRef`] is outdated. The caller must look up the partitions again.
 pub(crate) fn outdated() -> ApiError {
     ApiError::new(ErrorCode::NotReady, SPLIT_MEANWHILE)
 }
@@ -55,7 +56,8 @@ impl Router {
         self.view().is_some_and(|view| view.partitions().len() > 1)
     }
 
-    /// The partitions of `[start, end)`, in order. While this node knows none: the first one, as if it had all keys.
+    /// Returns the partitions of `[start, end)` in key order. If none are known yet, returns the first partition as if
+    /// it held all keys.
     pub(crate) fn parts(&self, start: &[u8], end: &[u8]) -> Vec<Part> {
         let view = self.view();
         let parts: Vec<Part> = view.iter().flat_map(|view| view.partitions_of(start, end)).map(Part::of).collect();
@@ -67,14 +69,14 @@ impl Router {
         self.parts(key, &[key, &[0]].concat()).swap_remove(0)
     }
 
-    /// The partitions that have a key of these ranges, which are in order.
+    /// Returns the partitions that overlap `ranges`, which must be sorted.
     pub(crate) fn parts_of(&self, ranges: &[(Bytes, Bytes)]) -> Vec<Part> {
         let mut parts: Vec<Part> = ranges.iter().flat_map(|(start, end)| self.parts(start, end)).collect();
         parts.dedup_by_key(|part| part.group);
         parts
     }
 
-    /// Checks that the partitions of these ranges have leaders, unless one replica of this node has all of them.
+    /// Checks that the partitions of these ranges have leaders, unless a single local replica covers all of the ranges.
     pub(crate) fn check_leaders(&self, ranges: &[(Bytes, Bytes)]) -> Result<(), ApiError> {
         match &self.parts_of(ranges)[..] {
             [one] if !self.is_partitioned() || self.is_here(one.group) => Ok(()),
@@ -84,14 +86,14 @@ impl Router {
         }
     }
 
-    /// Does something in each partition of these ranges, and in all of them again if one was split meanwhile.
+    /// Runs `step` in each partition of these ranges, and starts over if one of them is split concurrently.
     pub(crate) async fn in_each<T, F: Future<Output = Result<T, ApiError>>>(
         &self,
         ranges: &[(Bytes, Bytes)],
         deadline: Instant,
         step: impl Fn(Part) -> F,
     ) -> Result<Vec<T>, ApiError> {
-        'anew: loop {
+        'retry: loop {
             let mut results = Vec::new();
             for parts in self.parts_of(ranges).chunks(AT_ONCE) {
                 let steps: Vec<F> = parts.iter().cloned().map(&step).collect();
@@ -99,7 +101,7 @@ impl Router {
                     Ok(more) => results.extend(more),
                     Err(error) if is_outdated(&error) && Instant::now() < deadline => {
                         self.wait_to_retry(RETRY_DELAY, deadline).await;
-                        continue 'anew;
+                        continue 'retry;
                     }
                     Err(error) => return Err(error),
                 }
@@ -108,7 +110,8 @@ impl Router {
         }
     }
 
-    /// PART-6: notes a revision that a partition has given out. Later writes through this node get later ones, in any partition.
+    /// PART-6: records a revision that a partition has issued. Later writes through this node get higher revisions in
+    /// any partition.
     pub(crate) fn see(&self, revision: Revision) {
         if revision > self.highest_seen() {
             self.highest_seen.fetch_max(revision.0, Ordering::Relaxed);
@@ -119,7 +122,7 @@ impl Router {
         Revision(self.highest_seen.load(Ordering::Relaxed))
     }
 
-    /// How far a partition is.
+    /// Returns the replica status of a partition.
     pub(crate) async fn status_of(
         &self,
         part: &Part,
@@ -135,7 +138,7 @@ impl Router {
         }
     }
 
-    /// The clocks of the partitions of these ranges.
+    /// Returns the current revision of each partition of these ranges.
     pub(crate) async fn clocks(
         &self,
         ranges: &[(Bytes, Bytes)],
@@ -146,14 +149,15 @@ impl Router {
             .await
     }
 
-    /// PART-6: a revision that has all writes to these ranges that were acknowledged before, and that no later write there gets.
+    /// PART-6: returns a revision that includes all previously acknowledged writes to these ranges, and that no later
+    /// write to them can receive.
     pub(crate) async fn common_revision(
         &self,
         ranges: &[(Bytes, Bytes)],
         deadline: Instant,
     ) -> Result<Revision, ApiError> {
         let clocks = self.clocks(ranges, Fresh::Linearizable, deadline).await?;
-        // While this file exists the oldest clock is taken, to show that tests find the harm.
+        // While this file exists, the oldest clock is used. This verifies that tests detect the resulting anomalies.
         #[cfg(feature = "faults")]
         if std::path::Path::new(&self.config.server.data_dir).join("scans-unsynchronized").exists() {
             return Ok(clocks.into_iter().min().unwrap_or_default());
@@ -163,7 +167,7 @@ impl Router {
         Ok(newest)
     }
 
-    /// Moves the clocks of the partitions of these ranges to a revision that was given out.
+    /// Advances the clocks of the partitions of these ranges to a revision that has been issued.
     pub(crate) async fn reach_all(
         &self,
         ranges: &[(Bytes, Bytes)],
@@ -173,7 +177,7 @@ impl Router {
         let reach = |part: Part| async move {
             if self.status_of(&part, Fresh::Local, deadline).await?.revision < revision {
                 self.advance(part.group, revision, deadline).await?;
-                // A split before that has given its child an earlier clock.
+                // Detect a split before the advance, which would have left its child with an earlier clock.
                 self.status_of(&part, Fresh::Linearizable, deadline).await?;
             }
             Ok(())
@@ -181,7 +185,8 @@ impl Router {
         self.in_each(ranges, deadline, reach).await.map(drop)
     }
 
-    /// Whether some partition has reached a revision. No clock is moved to one that a client has made up.
+    /// Returns whether any partition has reached a revision. Clocks must never be advanced to a revision that a client
+    /// invented.
     pub(crate) async fn is_given_out(&self, revision: Revision, deadline: Instant) -> Result<bool, ApiError> {
         for fresh in [Fresh::Local, Fresh::Linearizable] {
             while revision > self.highest_seen() {
@@ -190,7 +195,7 @@ impl Router {
                 let mut asked = futures::stream::iter(asked).buffer_unordered(AT_ONCE);
                 let mut failed = None;
                 while let Some(answer) = asked.next().await {
-                    // A partition without a leader does not matter if another one has it.
+                    // A leaderless partition does not matter if another partition has reached the revision.
                     if revision <= self.highest_seen() {
                         return Ok(true);
                     }
@@ -208,11 +213,11 @@ impl Router {
         Ok(revision <= self.highest_seen())
     }
 
-    /// Moves a group's clock to a revision. Doing so twice does no harm.
+    /// Advances a group's clock to a revision. This is idempotent.
     pub(crate) async fn advance(&self, group: GroupId, to: Revision, deadline: Instant) -> Result<(), ApiError> {
         let (command, connected_at) = (encode_command(&Command::Advance { to }), self.pauses.connection());
         let timed_out =
-            ApiError::new(ErrorCode::NoQuorum, format!("the leader of partition {} did not answer in time", group.0));
+            ApiError::new(ErrorCode::NoQuorum, format!("the leader of partition {} did not respond in time", group.0));
         let propose = || self.propose(None, group, command.clone(), connected_at, deadline);
         match self.retry(propose, timed_out, deadline).await? {
             Outcome::Ticked => Ok(()),
@@ -220,8 +225,9 @@ impl Router {
         }
     }
 
-    /// Reads a range over borders. One moment of several partitions takes their leaders: so it is linearizable, whatever was allowed.
-    /// All are read as of one revision, so that the page and those after it show one moment.
+    /// Reads a range that spans partitions. All partitions are read at one revision, so this page and the following
+    /// ones form a consistent snapshot. That requires their leaders, so the read is linearizable even if the client
+    /// allowed stale data.
     pub(super) async fn scan(
         &self,
         kind: Kind,
@@ -259,7 +265,7 @@ impl Router {
         let mut all =
             ReadResponse { items: Vec::new(), elections: Vec::new(), more: false, revision, applied_index: 0 };
         for part in parts {
-            // One item beyond a full page says whether there are more.
+            // Reading one item beyond a full page reveals whether there are more.
             let taken = if is_by_key { u32::try_from(all.items.len()).unwrap_or(u32::MAX) } else { 0 };
             let Some(query) = query.within(&part.range, revision, scan.limit.saturating_sub(taken).max(1)) else {
                 continue;

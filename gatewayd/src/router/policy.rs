@@ -1,4 +1,5 @@
-//! Keeps this node's policy as new as it can: by the view, which has this node's own rows, and by the meta group's leader.
+//! Keeps this node's access policy up to date, from the local metadata records in the view and from the meta group's
+//! leader.
 
 use super::errors::{consensus_error, read_error};
 use super::{AttemptError, BUSY_RETRY_DELAY, Leader, RETRY_DELAY, Router};
@@ -15,7 +16,8 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, sleep, sleep_until};
 
-/// How often the leader is asked where there may be users: this node's own rows may stand still with its disk.
+/// Interval for polling the leader if the cluster may have users. The local metadata records are not enough, because a
+/// stalled disk freezes them.
 const ASK_INTERVAL: Duration = Duration::from_secs(1);
 
 impl Router {
@@ -35,13 +37,13 @@ impl Router {
         answer.map_err(consensus_error)?.map_err(|error| read_error(error, false))
     }
 
-    /// Reads rows of the meta group linearizably.
+    /// Reads metadata records linearizably.
     pub(crate) async fn read_rows(&self, query: Query, deadline: Instant) -> Result<ReadResponse, ApiError> {
-        let timed_out = ApiError::new(ErrorCode::NoQuorum, "the leader did not answer in time");
+        let timed_out = ApiError::new(ErrorCode::NoQuorum, "the leader did not respond in time");
         self.retry(|| self.try_rows(query.clone(), deadline), timed_out, deadline).await
     }
 
-    /// The encoded policy, with every change that was acknowledged before.
+    /// Returns the encoded policy, including every previously acknowledged change.
     pub(crate) async fn newest_policy(&self, deadline: Instant) -> Result<Bytes, ApiError> {
         if self.is_bft() {
             return Ok(self.await_policy(Fresh::Local, deadline).await?.encoded.clone());
@@ -49,7 +51,7 @@ impl Router {
         let query = Query::Get { key: POLICY_ROW.into(), revision: None };
         let asked_at = Instant::now();
         let row = self.read_rows(query, deadline).await?.items.pop();
-        // A row that is none gives a policy that is none.
+        // A malformed record is passed on as is, and yields an invalid policy.
         let policy =
             row.map(|row| decode_first::<(u8, Bytes)>(&row.value).map_or(row.value.clone(), |((_, policy), _)| policy));
         let policy = policy.unwrap_or_default();
@@ -58,13 +60,13 @@ impl Router {
         Ok(policy)
     }
 
-    /// Waits until the policy is known: a gatewayd that was killed is not to show.
+    /// Waits until the policy is known, so that clients do not notice a gatewayd restart.
     pub(crate) async fn await_policy(&self, fresh: Fresh, deadline: Instant) -> Result<Arc<Policy>, ApiError> {
         loop {
             if let Some(policy) = self.access.policy(fresh) {
                 return Ok(policy);
             }
-            // The error that the request itself would meet.
+            // Report the error that the request itself would have received.
             let why = match (fresh, self.leader_of(if self.is_partitioned() { META_GROUP } else { FIRST_DATA_GROUP })) {
                 (Fresh::Local, _) if self.lacks_data() || self.is_refused() => {
                     return Err(self.not_ready());
@@ -72,7 +74,7 @@ impl Router {
                 (Fresh::Local, _) => self.not_ready(),
                 (_, Err(AttemptError::Final(error))) => return Err(error),
                 (_, Err(why)) => why.into_api_error(),
-                (_, Ok(_)) => ApiError::new(ErrorCode::NoQuorum, "the leader did not answer in time"),
+                (_, Ok(_)) => ApiError::new(ErrorCode::NoQuorum, "the leader did not respond in time"),
             };
             if Instant::now() >= deadline {
                 return Err(why);
@@ -94,13 +96,14 @@ impl Router {
                     None if view.forming.is_some() && !self.is_bft() => self.offer_policy(&Bytes::new()),
                     None => {}
                 }
-                // Until the rows are read, the members are those that formed the cluster.
+                // Until the metadata records are read, the view lists only the initial members.
                 let (is_read, has_others) = (view.access.is_some(), view.members.len() > 1);
                 let has_users = self.access.policy(Fresh::Local).is_some_and(|policy| policy.is_used());
                 let mode = self.config.tls.mode;
                 self.access
                     .set_may_change_elsewhere(has_others && !self.is_bft() && (has_users || mode == TlsMode::Required));
-                // Without TLS only a node alone has users (ACCESS-3). In BFT mode each node has its own.
+                // Without TLS, only a single-node cluster can have users (ACCESS-3). In BFT mode each node has its own
+                // users.
                 let has_none =
                     mode == TlsMode::Off && !has_users && ((is_read && has_others) || view.forming.is_some());
                 if (if self.is_bft() { is_read } else { has_none }) && self.access.policy(Fresh::Linearizable).is_none()
@@ -114,7 +117,7 @@ impl Router {
         }
     }
 
-    /// ACCESS-2
+    /// Polls the meta group's leader for the latest policy (ACCESS-2).
     async fn follow_leader(&self) {
         while !self.is_bft() {
             let is_due = || self.access.policy(Fresh::Linearizable).is_none() || self.access.may_change_elsewhere();
@@ -130,12 +133,12 @@ impl Router {
         }
     }
 
-    /// Follows the policy, for ever.
+    /// Keeps the policy up to date for the lifetime of the process.
     pub(crate) async fn follow_policy(self: Arc<Self>) {
         tokio::join!(biased; self.follow_views(), self.follow_leader());
     }
 
-    /// Takes an encoded policy, unless a newer one is in force.
+    /// Installs an encoded policy if it is newer than the current one.
     pub fn offer_policy(&self, encoded: &bytes::Bytes) {
         let before = self.access.policy(Fresh::Local);
         if before.as_ref().is_some_and(|before| before.encoded == *encoded) {

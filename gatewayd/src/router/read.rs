@@ -1,5 +1,6 @@
-//! Reads: linearizable ones by the leader, or by this node once a quorum has confirmed the index; stale ones from this node's replica; those
-//! that may be a little old from that, too, if it is known to be new enough ([`Freshness`]).
+//! The read path. A linearizable read is served by the leader, or locally once a quorum has confirmed its read index. A
+//! stale read uses the local replica. So does a bounded-staleness read, if the replica is known to be fresh enough
+//! ([`Freshness`]).
 
 use super::errors::{consensus_error, read_error};
 use super::trace::Trace;
@@ -16,24 +17,26 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, timeout, timeout_at};
 
-/// Time that this node has to apply an index that it knows. Most are applied long ago, and a reader with much to do may be late.
+/// Time allowed for this node to apply a cached read index. Most were applied long ago, but a busy reader may start
+/// late.
 const KNOWN_WAIT: Duration = Duration::from_millis(10);
-/// Time between two questions by which a node knows how old its copy is.
+/// Interval between the read index requests that measure the staleness of the local replica.
 const AGE_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Longest call that waits for a future revision, before the next one.
+/// Maximum duration of one call that waits for a future revision.
 const REVISION_WAIT: Duration = Duration::from_secs(1);
-/// The reader answers this much before its end, with the newest revision that it has applied.
+/// The reader responds this long before a waiting call times out, reporting its newest applied revision.
 const ANSWER_MARGIN: Duration = Duration::from_millis(50);
 
-/// Time that this node has to apply what a leader's read index asks for. Under load it hears of that at once.
+/// Time allowed for this node to apply a new read index from the leader. Under load, the node learns of commits almost
+/// immediately.
 const APPLY_WAIT: Duration = Duration::from_millis(2);
-/// Time limit of a read by an index. It is long: under load all reads take longer, the leader's too.
+/// Timeout for a local read at a read index. It is generous because load slows all reads, including the leader's.
 const READ_LIMIT: Duration = Duration::from_millis(100);
-/// The same for a page, or for the past, which may take its time. A storaged that hangs is replaced by then.
+/// Timeout for a local range read or historical read, which may be slow. A hung storaged is replaced within this time.
 const LONG_READ_LIMIT: Duration = Duration::from_secs(1);
 
-/// Whether a read takes so little that a late answer shows that storaged hangs.
+/// Returns whether a read is so cheap that a timeout indicates a hung storaged.
 fn is_quick(query: &Query) -> bool {
     matches!(query, Query::Get { revision: None, .. })
 }
@@ -43,10 +46,11 @@ fn read_limit(query: &Query) -> Duration {
 }
 
 impl Router {
-    /// Reads linearizably on this node, the group's leader: by a read index, and a reader that does not begin after `until`.
+    /// Reads linearizably on this node, which leads the group, using a read index. The reader does not start the read
+    /// after `until`.
     ///
     /// # Errors
-    /// See [`ConsensusError`]; the reader's own errors are in the inner result.
+    /// See [`ConsensusError`]. The reader's errors are in the inner result.
     pub async fn read_as_leader(
         &self,
         read: ReadRequest,
@@ -71,10 +75,10 @@ impl Router {
         result
     }
 
-    /// Reads from this node's replica, whatever others have applied.
+    /// Reads from the local replica, regardless of what other nodes have applied.
     ///
     /// # Errors
-    /// The reader's error, or NOT_READY if it has not answered by `until`.
+    /// Returns the reader's error, or NOT_READY if it has not responded by `until`.
     pub async fn read_local(&self, group: GroupId, query: Query, until: Instant) -> Result<ReadResponse, ApiError> {
         let read = ReadRequest { group, epoch: 0, min_index: 0, query };
         match timeout_at(until, self.calls.read(read, until)).await {
@@ -85,11 +89,11 @@ impl Router {
         }
     }
 
-    /// Reads a key or a range of one group, in a slot among the requests in flight, which a read that waits for a future revision gives
-    /// back.
+    /// Reads a key or a range. The read holds an admission slot, which it releases if it has to wait for a future
+    /// revision.
     ///
     /// # Errors
-    /// The reader's error, OVERLOADED, or, after `deadline`, NO_QUORUM or NOT_READY.
+    /// Returns the reader's error or OVERLOADED, or NO_QUORUM or NOT_READY once `deadline` has passed.
     pub async fn read(
         &self,
         who: &Who,
@@ -102,14 +106,14 @@ impl Router {
         let fresh = if freshness == Freshness::Stale { Fresh::Local } else { Fresh::Linearizable };
         let (query, permit) = self.authorize(who, operation(&query), query, fresh, deadline).await?;
         let found = match self.read_in_one(kind, key, &query, freshness, deadline).await {
-            // Boxed, since it is rare, and would take most of a read's memory.
+            // Boxed, because this path is rare and would dominate the size of every read's future.
             Err(error) if super::is_outdated(&error) => Box::pin(self.scan(kind, &query, deadline)).await,
             found => found,
         };
         permit.end_read(&query, found, |found| found.revision.0, deadline).await
     }
 
-    /// Reads in the partition of `key`. A range that goes beyond it is [`super::outdated`].
+    /// Reads from the partition of `key`. A range that extends beyond it fails with [`super::outdated`].
     pub(crate) async fn read_in_one(
         &self,
         kind: Kind,
@@ -122,7 +126,7 @@ impl Router {
         let mut slot = Some(self.admit(kind)?);
         let mut revision_slot = None;
         loop {
-            // In short calls: a reader keeps each until its time is over, even if it is given up here.
+            // Wait in short calls, because a reader holds each call until its deadline even if it is cancelled here.
             let (until, reader_until) = match revision_slot {
                 Some(_) => {
                     let until = deadline.min(Instant::now() + REVISION_WAIT);
@@ -138,7 +142,7 @@ impl Router {
                     if let Some(slot) = slot {
                         slot.on_served();
                     }
-                    // PART-6: only what a replica has answered, never a revision that a client has made up.
+                    // PART-6: record only revisions that a replica returned, never one that a client invented.
                     self.see(response.revision);
                     return Ok(response);
                 }
@@ -185,7 +189,7 @@ impl Router {
             return Err(AttemptError::Final(super::outdated()));
         }
         let (group, epoch, revision) = (part.group, part.range.epoch, query.revision());
-        // Without a replica on this node the leader reads.
+        // Without a local replica, the leader serves the read.
         let freshness = if is_here { freshness } else { Freshness::Linearizable };
         let (stale, awaits_revision) = (freshness == Freshness::Stale, awaits_revision && is_here);
         trace.routed(group, None);
@@ -211,7 +215,7 @@ impl Router {
                 self.unless_leader_changes(group, &leader, pin!(answer)).await
             };
             match (by_leader.await, max_age) {
-                // Nobody else serves it: what takes long here is worth waiting for, until another leader can be asked.
+                // No other node can serve the read, so wait for a slow local read until a new leader appears.
                 (Err(why), Some(max_age)) => {
                     let left = deadline.saturating_duration_since(Instant::now());
                     return tokio::select! {
@@ -226,7 +230,7 @@ impl Router {
         if let (Ok(Err(ReadError::FutureRevision { newest })), Some(revision), true) =
             (&result, revision, self.is_partitioned())
         {
-            // PART-6: another partition may have given it out. Boxed, since it is rare.
+            // PART-6: another partition may have issued the revision. Boxed, because this path is rare.
             let advance = async {
                 let is_given_out = self.is_given_out(revision, deadline).await?;
                 if is_given_out {
@@ -251,17 +255,17 @@ impl Router {
         }
     }
 
-    /// The error for a stale read while this node has no copy to read from.
+    /// Returns the error for a stale read while this node has no readable replica.
     fn no_copy(&self) -> ApiError {
         let error = self.not_ready();
         if self.view().is_some_and(|view| view.quarantine.is_some()) {
             return error;
         }
-        error.with_remedy("Ask another node, or read linearizably. maree-db-cli cluster jobs shows how far it is.")
+        error.with_remedy("Use another node or a linearizable read. Run maree-db-cli cluster jobs to see this node's progress.")
     }
 
-    /// Reads by a read index on this node, or has the leader read. `asks`: for an index, also if few reads come and if this node leads. Its
-    /// answer is worth more than this read, then.
+    /// Reads locally at a read index, or forwards the read to the leader. `wants_index` requests an index even under
+    /// light load or on the leader, so that later reads can reuse it.
     async fn read_linearizably(
         &self,
         trace: &Trace<'_>,
@@ -295,8 +299,8 @@ impl Router {
         }
     }
 
-    /// Reads linearizably on this node by an index that the leader is asked for. `None`: the leader has to serve it, since this node is not
-    /// far enough, or cannot.
+    /// Reads linearizably on this node at a new read index from the leader. Returns `None` if the leader must serve the
+    /// read, because this node is lagging or unable to.
     async fn read_by_new_index(
         &self,
         trace: &Trace<'_>,
@@ -322,8 +326,8 @@ impl Router {
         Ok(result.ok())
     }
 
-    /// Reads on this node if the index is applied there within `wait`, and the answer comes within `limit`. If that is an error, the leader's
-    /// counts.
+    /// Reads locally, provided that the index is applied within `wait` and the reader responds within `limit`. On an
+    /// error, the leader's result takes precedence.
     async fn read_applied(
         &self,
         trace: &Trace<'_>,
@@ -335,13 +339,13 @@ impl Router {
         let read = ReadRequest { min_index, ..read.clone() };
         let began = self.enter(Some(trace), Hop::Read, None);
         let result = self.calls.read(read.clone(), Instant::now() + wait);
-        // This node's storaged may hang, or be started anew.
+        // This node's storaged may be hung or restarting.
         let result = timeout(limit, result).await;
         self.leave(Some(trace), Hop::Read, began);
         let is_late = result.is_err();
         let result = match result {
             Ok(Ok(result)) => result,
-            Ok(Err(_)) | Err(_) => Err(ReadError::Storage("no answer".into())),
+            Ok(Err(_)) | Err(_) => Err(ReadError::Storage("no response".into())),
         };
         let has_failed = matches!(result, Err(ReadError::Storage(_) | ReadError::NoReplica(_)));
         if has_failed && (!is_late || is_quick(&read.query)) {
@@ -350,7 +354,8 @@ impl Router {
         result
     }
 
-    /// Reads on this node, within `limit`, if what it has is known to be at most so old. `None`: somebody has to be asked.
+    /// Reads locally within `limit` if the replica is known to be at most `max_age` old. Returns `None` if the leader
+    /// must be contacted.
     async fn read_if_new_enough(
         &self,
         trace: &Trace<'_>,
@@ -362,7 +367,7 @@ impl Router {
             return None;
         }
         let min_index = match read.query.revision() {
-            // What was there at a revision never changes: it is enough that this node has come so far.
+            // The state at a revision never changes, so it is enough that this node has reached that revision.
             Some(_) => 0,
             None => self.known_index(read.group, max_age)?,
         };
@@ -370,7 +375,8 @@ impl Router {
         response.await.ok()
     }
 
-    /// Asks for a read index once a second, for ever: when no leader answers any more, it is too late to find out how old the copy is.
+    /// Requests a read index once per second, indefinitely. Once the leader is unreachable, it is too late to measure
+    /// the replica's staleness.
     pub(crate) async fn measure_age(self: Arc<Self>) {
         loop {
             self.refresh_index(FIRST_DATA_GROUP);
@@ -386,10 +392,11 @@ impl Router {
         }
     }
 
-    /// How old a copy is at most that has applied this index (LIN-4). `None`: that is not known.
+    /// Returns an upper bound on the staleness of a replica that has applied this index (LIN-4), or `None` if it is
+    /// unknown.
     pub(crate) fn age(&self, group: GroupId, applied_index: u64) -> Option<Duration> {
         let now_us = self.pauses.check();
-        // The other partitions are asked only while somebody wants to know: they may sleep.
+        // Other partitions are polled only on demand, so that they can sleep when idle.
         let lately_us = now_us.saturating_sub(AGE_INTERVAL.as_secs() * 1_000_000);
         if group != FIRST_DATA_GROUP && self.read_indexes.known.since(group, lately_us).is_none() {
             self.refresh_index(group);
@@ -398,11 +405,12 @@ impl Router {
         (began_us >= self.pauses.last_end_us()).then(|| Duration::from_micros(now_us.saturating_sub(began_us)))
     }
 
-    /// A read index that was asked for at most so long ago.
+    /// Returns a read index that was requested at most `max_age` ago.
     pub(super) fn known_index(&self, group: GroupId, max_age: Duration) -> Option<u64> {
         let now_us = self.pauses.check();
         let before = |age: Duration| now_us.saturating_sub(u64::try_from(age.as_micros()).unwrap_or(u64::MAX));
-        // LIN-4. After a pause that only other nodes' clocks have shown, this one's says nothing of what was before.
+        // LIN-4: after a pause that only peers' clocks revealed, the local clock cannot date anything from before the
+        // pause.
         let since_us = before(max_age).max(self.pauses.last_end_us());
         let known = self.read_indexes.known.since(group, since_us)?;
         if known.last_us < before(max_age / 2) {
@@ -412,7 +420,7 @@ impl Router {
     }
 }
 
-/// The name of a client's read, as in metrics.
+/// Returns the operation name of a read, as used in metrics.
 fn operation(query: &Query) -> &'static str {
     match query {
         Query::Get { .. } => "get",
@@ -428,12 +436,12 @@ fn retry_delay(why: &AttemptError) -> Duration {
     }
 }
 
-/// The error when no answer came in time. A read changes nothing, and is never uncertain.
+/// Returns the error for a read that timed out. A read changes nothing, so its outcome is never uncertain.
 fn no_answer(stale: bool) -> AttemptError {
     if stale {
-        AttemptError::NotProposed(ErrorCode::NotReady, "this node's reader did not answer in time".into())
+        AttemptError::NotProposed(ErrorCode::NotReady, "this node's reader did not respond in time".into())
     } else {
-        AttemptError::NotProposed(ErrorCode::NoQuorum, "the leader did not answer in time".into())
+        AttemptError::NotProposed(ErrorCode::NoQuorum, "the leader did not respond in time".into())
     }
 }
 

@@ -1,9 +1,9 @@
-//! Read indexes from the leader's node, so that this one serves linearizable reads itself while many come.
+//! Fetches read indexes from the leader, so that this node can serve linearizable reads itself under load.
 //!
-//! One question serves all reads that wait for it. A read that comes while a question is under way gets the next one: the present one may
-//! have begun before a write that the client knows of (LIN-1).
+//! One request serves all reads that are waiting for it. A read that arrives while a request is in flight waits for the
+//! next one, because the current request may predate a write that the client has seen (LIN-1).
 //!
-//! The answers are kept, each with the time at which its question began, for reads that may be a little old (LIN-4).
+//! Each index is cached with the start time of its request, for bounded-staleness reads (LIN-4).
 
 use super::Leader;
 use super::staleness::KnownIndexes;
@@ -24,46 +24,48 @@ use std::time::Duration;
 use tokio::sync::{Notify, oneshot};
 use tokio::time::{Instant, sleep_until};
 
-/// With fewer reads at once the leader serves them: it has applied what it tells, and this node may hear of that some milliseconds later.
-/// Nodes of the chaos runner, whose clients are few, serve most themselves.
+/// Minimum number of concurrent reads at which this node serves them itself. Below that the leader does, because it has
+/// already applied its read index, whereas this node may learn of it milliseconds later. Chaos builds have few clients,
+/// so a lower threshold lets them serve most reads locally.
 const READS_MIN: usize = if cfg!(feature = "faults") { 2 } else { 8 };
-/// After a read for which this node was not far enough, the leader serves them for so long.
+/// Period for which reads go to the leader after this node lagged too far to serve one.
 const BEHIND_PAUSE: Duration = Duration::from_millis(20);
-/// The same after one that this node's storaged did not serve.
+/// Period for which reads go to the leader after this node's storaged failed to serve one.
 const FAILED_PAUSE: Duration = Duration::from_secs(1);
-/// After so long the next question begins although one is under way: where the leader is far, a read would wait for two of them.
+/// Delay after which the next request starts even if one is in flight. With a distant leader, a read would otherwise
+/// wait for two round trips.
 const OVERLAP: Duration = Duration::from_micros(500);
-/// The most questions at once.
+/// Maximum number of concurrent read index requests.
 const QUESTIONS_MAX: usize = 16;
-/// Time limit of a question.
+/// Timeout for a read index request.
 const ASK_LIMIT: Duration = Duration::from_secs(1);
 
-/// The answer to a question.
+/// The result of a read index request.
 pub(super) type Index = Result<Result<u64, ConsensusError>, CallError>;
 
-/// A question to the node of a group's leader.
+/// A function that requests a read index from a group's leader.
 type Ask = dyn Fn(GroupId, Leader) -> BoxFuture<'static, Index> + Send + Sync;
 
-/// Reads that wait for the next question to a leader.
+/// Reads that wait for the next request to a leader.
 #[derive(Default)]
 struct Waiting {
     reads: Vec<oneshot::Sender<Index>>,
-    /// Notified of each, for the task that asks.
+    /// Wakes the requesting task when a read is added.
     added: Arc<Notify>,
 }
 
-/// Questions for read indexes, each to the leader of a group.
+/// Batches read index requests to the leaders of groups.
 pub(super) struct ReadIndexes {
     ask: Box<Ask>,
-    /// By group and its leader. An entry stays while a task asks.
+    /// Waiting reads by group and leader. An entry exists for as long as its task runs.
     waiting: Mutex<HashMap<(GroupId, Leader), Waiting>>,
-    /// Linearizable reads at this node of what others lead.
+    /// Number of linearizable reads in flight for groups that other nodes lead.
     reads: AtomicUsize,
-    /// Until when this node does not try to serve by a new index.
+    /// Until this time, the node serves no reads at a new index.
     behind_until: Mutex<Option<Instant>>,
-    /// Until when it does not try to serve by any.
+    /// Until this time, the node serves no reads at any index, new or cached.
     failed_until: Mutex<Option<Instant>>,
-    /// The answers.
+    /// The cached read indexes.
     pub(super) known: KnownIndexes,
 }
 
@@ -72,7 +74,7 @@ fn is_ahead(until: &Mutex<Option<Instant>>) -> bool {
     until.is_some_and(|until| Instant::now() < until)
 }
 
-/// Counts a read until it is dropped.
+/// Counts a read as in flight until dropped.
 pub(super) struct ReadGuard<'a>(&'a ReadIndexes);
 
 impl Drop for ReadGuard<'_> {
@@ -82,7 +84,7 @@ impl Drop for ReadGuard<'_> {
 }
 
 impl ReadIndexes {
-    /// Questions over the streams to other nodes, and to this node's consensusd.
+    /// Creates an instance that sends its requests to peers or to this node's consensusd.
     pub(super) fn over(peers: Arc<Peers>, calls: Arc<Calls>) -> Arc<ReadIndexes> {
         ReadIndexes::new(move |group, leader| {
             let (peers, calls) = (peers.clone(), calls.clone());
@@ -111,40 +113,40 @@ impl ReadIndexes {
         })
     }
 
-    /// Counts a read. Returns whether there are so many that this node should serve them.
+    /// Registers a read, and returns whether enough are in flight for this node to serve them itself.
     pub(super) fn begin(&self) -> (ReadGuard<'_>, bool) {
         let reads = self.reads.fetch_add(1, Ordering::Relaxed) + 1;
         (ReadGuard(self), reads >= READS_MIN)
     }
 
-    /// Whether the leader serves reads for a while, since this node was not far enough or could not.
+    /// Returns whether reads temporarily go to the leader because this node lagged or failed.
     pub(super) fn is_paused(&self) -> bool {
         is_ahead(&self.behind_until) || self.has_failed()
     }
 
-    /// Whether this node's storaged did not serve a read a moment ago.
+    /// Returns whether this node's storaged recently failed to serve a read.
     pub(super) fn has_failed(&self) -> bool {
         is_ahead(&self.failed_until)
     }
 
-    /// This node was not far enough for a read.
+    /// Records that this node lagged too far to serve a read.
     pub(super) fn on_behind(&self) {
         *self.behind_until.lock() = Some(Instant::now() + BEHIND_PAUSE);
     }
 
-    /// This node's storaged did not serve a read.
+    /// Records that this node's storaged failed to serve a read.
     pub(super) fn on_failed(&self) {
         *self.failed_until.lock() = Some(Instant::now() + FAILED_PAUSE);
     }
 
-    /// A read index of a group from its leader's node, by a question that begins after this call.
+    /// Fetches a group's read index from its leader, with a request that starts after this call.
     pub(super) async fn ask(self: &Arc<Self>, group: GroupId, leader: &Leader) -> Index {
         let (reply, answer) = oneshot::channel();
         self.wait_for_next((group, leader.clone()), reply);
         answer.await.unwrap_or(Err(CallError::Lost))
     }
 
-    /// Asks for an index that nobody waits for, unless a question is under way.
+    /// Requests an index in the background, unless a request is already in flight.
     pub(super) fn refresh(self: &Arc<Self>, group: GroupId, leader: Leader) {
         let of = (group, leader);
         if !self.waiting.lock().contains_key(&of) {
@@ -152,7 +154,7 @@ impl ReadIndexes {
         }
     }
 
-    /// Adds who waits for the next question, and begins to ask if nobody does.
+    /// Adds a waiter for the next request, and spawns the requesting task if it is not running.
     fn wait_for_next(self: &Arc<Self>, of: (GroupId, Leader), reply: oneshot::Sender<Index>) {
         let mut waiting = self.waiting.lock();
         let is_first = !waiting.contains_key(&of);
@@ -166,7 +168,7 @@ impl ReadIndexes {
         }
     }
 
-    /// Asks until no read waits.
+    /// Sends requests until no read is waiting.
     async fn run(&self, of: (GroupId, Leader), added: &Notify) {
         let mut questions = FuturesUnordered::new();
         loop {
@@ -198,9 +200,10 @@ impl ReadIndexes {
         }
     }
 
-    /// Asks once, for these reads.
+    /// Sends one request on behalf of `reads`.
     async fn question(&self, (group, leader): &(GroupId, Leader), reads: Vec<oneshot::Sender<Index>>) {
-        // LIN-4: whatever time the answer takes, it says nothing of what was acknowledged meanwhile.
+        // LIN-4: date the index from the start of the request, because it may miss writes acknowledged while the
+        // request is in flight.
         let began_us = up_us();
         let index = (self.ask)(*group, leader.clone()).await;
         if let Ok(Ok(index)) = index {
@@ -218,7 +221,7 @@ mod tests {
     use mareedb_ipc::wire::FIRST_DATA_GROUP;
     use tokio::sync::mpsc;
 
-    /// Read indexes, and the questions for them, which the test answers.
+    /// Returns a `ReadIndexes` and a channel of its requests, to which the test responds.
     fn with_questions() -> (Arc<ReadIndexes>, mpsc::UnboundedReceiver<oneshot::Sender<u64>>) {
         let (questions, asked) = mpsc::unbounded_channel();
         let indexes = ReadIndexes::new(move |_, _| {
@@ -229,7 +232,7 @@ mod tests {
         (indexes, asked)
     }
 
-    /// LIN-1: a question that was asked before a read began says nothing for it.
+    /// LIN-1: a read must not use an index that was requested before the read started.
     #[tokio::test]
     async fn lin_1_a_read_waits_for_a_question_that_begins_after_it() {
         let (indexes, mut asked) = with_questions();
@@ -240,20 +243,20 @@ mod tests {
         let first = read();
         let question = asked.recv().await.unwrap();
         let later = [read(), read()];
-        // It does not wait for the answer to the first.
+        // The second request does not wait for the response to the first.
         let second = asked.recv().await.unwrap();
         question.send(5).unwrap();
         assert_eq!(first.await.unwrap(), Ok(Ok(5)));
         second.send(6).unwrap();
         for read in later {
-            assert_eq!(read.await.unwrap(), Ok(Ok(6)), "one question for both");
+            assert_eq!(read.await.unwrap(), Ok(Ok(6)), "one request serves both reads");
         }
         let last = read();
         asked.recv().await.unwrap().send(7).unwrap();
         assert_eq!(last.await.unwrap(), Ok(Ok(7)));
     }
 
-    /// LIN-4: writes that are acknowledged while a question is under way may be missing at its index.
+    /// LIN-4: an index may miss writes that are acknowledged while its request is in flight.
     #[tokio::test]
     async fn lin_4_an_index_is_as_old_as_its_question() {
         let (indexes, mut asked) = with_questions();
@@ -271,7 +274,7 @@ mod tests {
             tokio::task::yield_now().await;
         }
         assert_eq!(known(on_the_way_us), None);
-        assert!(asked.try_recv().is_err(), "one question at a time");
+        assert!(asked.try_recv().is_err(), "only one refresh runs at a time");
     }
 
     #[tokio::test]

@@ -5,7 +5,7 @@ use mareedb_ipc::wire::lasting::command::{Item, Order};
 use mareedb_ipc::wire::lasting::forwarded::{Query, ReadResponse, Sorted};
 use std::cmp::Ordering;
 
-/// The bounds of a query about a range.
+/// Returns the bounds of a range query.
 pub(super) fn bounds(query: &Query) -> Option<(&Bytes, &Bytes)> {
     match query {
         Query::Range { start, end, .. } => Some((start, end)),
@@ -23,7 +23,8 @@ fn compare(order: Order, a: &Item, b: &Item) -> Ordering {
     }
 }
 
-/// Adds the page of another partition, and keeps the first items within the limits. What a page lacks may come before all that follows its last item.
+/// Merges another partition's page and keeps the first items that fit the limits. Items beyond the end of a truncated
+/// page are dropped, because that page's missing items may sort before them.
 pub(super) fn merge(scan: &Sorted, all: &mut ReadResponse, page: ReadResponse) {
     let ends = [&*all, &page].map(|page| page.items.last().filter(|_| page.more).cloned());
     all.items.extend(page.items);

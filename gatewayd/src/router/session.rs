@@ -1,7 +1,7 @@
-//! This gateway's sessions, by which each command takes effect once (ONCE-1).
+//! This gateway's sessions, which ensure that each command takes effect only once (ONCE-1).
 //!
-//! There is one in each group. A session that its group does not know any more is replaced, and never opened again: the group has forgotten
-//! its outcomes with it, so that a repeated command would take effect a second time.
+//! The gateway has one session per group. A session that its group no longer knows is replaced and never reopened. The
+//! group has discarded its outcomes too, so a retried command would take effect twice.
 
 use mareedb_ipc::wire::lasting::command::SessionRef;
 use mareedb_ipc::wire::{GroupId, NodeId, RandomId};
@@ -10,16 +10,17 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 
-/// Most request numbers from the lowest open one on, whose outcomes the group keeps in memory. One request that stays open for long must
-/// not make it keep all that came after it: a new session replaces the old one, which expires.
+/// Maximum span of sequence numbers from the oldest open request. The group keeps all of their outcomes in memory, so
+/// one long-running request must not pin every later outcome. At the limit, a new session replaces the old one, which
+/// then expires.
 const OPEN_NUMBERS_MAX: u64 = 16 << 10;
 
-/// The sessions of this run of the gateway, one in each group.
+/// The sessions of this gateway process, one per group.
 pub struct Sessions {
     groups: Mutex<BTreeMap<GroupId, Session>>,
-    /// End of the last pause before they began.
+    /// The end of the last pause before these sessions were created.
     last_pause: AtomicU64,
-    /// In BFT mode this node, whose id they begin with (BFT-10).
+    /// In BFT mode, this node's id, which prefixes the session ids (BFT-10).
     owner: OnceLock<NodeId>,
     opening: Mutex<BTreeMap<GroupId, Arc<tokio::sync::Mutex<()>>>>,
 }
@@ -44,7 +45,7 @@ impl Session {
 }
 
 impl Sessions {
-    /// No session is open yet.
+    /// Creates an instance with no open sessions.
     pub fn new() -> Arc<Sessions> {
         Arc::new(Sessions {
             groups: Mutex::default(),
@@ -54,25 +55,25 @@ impl Sessions {
         })
     }
 
-    /// Makes the sessions those of a node. To be called before the first one.
+    /// Sets the node that owns the sessions. Call this before the first session is created.
     pub fn set_owner(&self, node: NodeId) {
         self.owner.get_or_init(|| node);
     }
 
-    /// Replaces all sessions after a pause, which is identified by its end. A machine that was restored with its memory has used their next
-    /// numbers before, and would get the outcomes of those requests (ONCE-1).
+    /// Replaces all sessions after a pause, which is identified by its end time. A machine restored from a memory
+    /// snapshot would otherwise reuse sequence numbers and receive the outcomes of earlier requests (ONCE-1).
     pub fn renew_after(&self, last_pause: u64) {
         if self.last_pause.swap(last_pause, Ordering::Relaxed) != last_pause {
             self.groups.lock().clear();
         }
     }
 
-    /// To be held while a group's session is opened, for which its other requests wait.
+    /// Returns the lock to hold while opening a group's session. Other requests for the group wait on it.
     pub(crate) fn opening(&self, group: GroupId) -> Arc<tokio::sync::Mutex<()>> {
         self.opening.lock().entry(group).or_default().clone()
     }
 
-    /// The id of a group's session if it has to be opened first.
+    /// Returns the id of a group's session if it still has to be opened.
     pub fn session_to_open(&self, group: GroupId) -> Option<RandomId> {
         let mut groups = self.groups.lock();
         let session = groups.entry(group).or_insert_with(|| Session::new(self.owner.get()));
@@ -83,7 +84,7 @@ impl Sessions {
         (!session.is_open).then_some(session.id)
     }
 
-    /// The group has opened the session.
+    /// Records that the group has opened the session.
     pub fn on_opened(&self, group: GroupId, id: RandomId) {
         if let Some(session) = self.groups.lock().get_mut(&group)
             && session.id == id
@@ -92,7 +93,7 @@ impl Sessions {
         }
     }
 
-    /// The group does not know the session, which is replaced if it was not yet.
+    /// Replaces a session that the group does not know, unless it has already been replaced.
     pub fn on_unknown(&self, group: GroupId, id: RandomId) {
         if let Some(session) = self.groups.lock().get_mut(&group)
             && session.id == id
@@ -101,7 +102,7 @@ impl Sessions {
         }
     }
 
-    /// Starts a request with the next number. Everything below the lowest open one is answered.
+    /// Starts a request with the next sequence number. All requests below the lowest open number are complete.
     pub fn begin(self: &Arc<Self>, group: GroupId) -> Request {
         let mut groups = self.groups.lock();
         let session = groups.entry(group).or_insert_with(|| Session::new(self.owner.get()));
@@ -113,7 +114,7 @@ impl Sessions {
     }
 }
 
-/// An open request. When this is dropped, the group refuses copies that come later.
+/// An open request. After it is dropped, the group rejects late duplicates.
 pub struct Request {
     sessions: Arc<Sessions>,
     group: GroupId,
@@ -160,7 +161,7 @@ mod tests {
         sessions.on_unknown(FIRST_DATA_GROUP, id);
         let next = sessions.session_to_open(FIRST_DATA_GROUP).unwrap();
         assert_ne!(next, id);
-        // Late results for the old one change nothing, nor do its requests.
+        // Late results and requests of the old session have no effect.
         sessions.on_opened(FIRST_DATA_GROUP, id);
         sessions.on_unknown(FIRST_DATA_GROUP, id);
         assert_eq!(sessions.session_to_open(FIRST_DATA_GROUP), Some(next));
@@ -201,7 +202,7 @@ mod tests {
         sessions.on_opened(FIRST_DATA_GROUP, second);
         let next = sessions.begin(FIRST_DATA_GROUP);
         assert_eq!((next.origin.session, next.origin.low_water), (second, 1));
-        // The end of the old one does not concern the new one.
+        // Finishing the old session's request does not affect the new session.
         assert_eq!(stays.origin.session, first);
         drop(stays);
         assert_eq!(sessions.begin(FIRST_DATA_GROUP).origin.low_water, 1);

@@ -1,8 +1,8 @@
-//! Reads whose answer may be old, but only so old (`max_staleness_ms`): this node serves them by a read index that it knows already.
+//! Bounded-staleness reads (`max_staleness_ms`), which this node serves using a cached read index.
 //!
-//! A replica that has applied a read index shows every write that was acknowledged before the question for it began. So the time of that
-//! question says how old the replica is at most, by the clock of this node alone (LIN-4). While such reads come, the node asks anew before
-//! the last answer is too old for them.
+//! A replica that has applied a read index reflects every write acknowledged before that index was requested. The time
+//! of the request therefore bounds the replica's staleness using only the local clock (LIN-4). While such reads keep
+//! arriving, the node refreshes the index before it becomes too old for them.
 
 use mareedb_api::{ApiError, ErrorCode};
 use mareedb_ipc::wire::GroupId;
@@ -10,14 +10,14 @@ use parking_lot::Mutex;
 use std::collections::HashMap;
 use std::time::Duration;
 
-/// What a read has to show.
+/// The writes that a read must reflect.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Freshness {
-    /// Every write that was acknowledged before it began.
+    /// Every write acknowledged before the read started.
     Linearizable,
-    /// Every write that was acknowledged so long before it began.
+    /// Every write acknowledged at least this long before the read started.
     AtMost(Duration),
-    /// What this node has applied.
+    /// Only the writes that this node has applied.
     Stale,
 }
 
@@ -29,52 +29,52 @@ impl Freshness {
         }
     }
 
-    /// The error of a read that nobody could serve until its end.
+    /// Returns the error for a read that no node could serve before its deadline.
     pub(super) fn final_error(self, error: ApiError) -> ApiError {
         if self.max_age().is_none() || error.code != ErrorCode::NoQuorum {
             return error;
         }
         let why = format!(
-            "what this node has may be older than max_staleness_ms allows, and no leader can be asked: {}",
+            "this node's data may be older than max_staleness_ms allows, and no leader is reachable: {}",
             error.message
         );
         ApiError::new(ErrorCode::NotReady, why).with_remedy(
-            "Ask another node, or allow more: a larger max_staleness_ms, or consistency=stale for what the node has.",
+            "Use another node, increase max_staleness_ms, or set consistency=stale to read whatever this node has.",
         )
     }
 }
 
-/// The read indexes that leaders have given, by group.
+/// The read indexes received from leaders, by group.
 #[derive(Default)]
 pub(super) struct KnownIndexes(Mutex<HashMap<GroupId, Vec<KnownIndex>>>);
 
-/// An index, and when the question for it began.
+/// A read index and the time at which it was requested.
 #[derive(Clone, Copy, Debug)]
 struct KnownIndex {
     began_us: u64,
     index: u64,
 }
 
-/// What is known for a read.
+/// The cached index selected for a read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Known {
     /// The index that has to be applied.
     pub(super) index: u64,
-    /// When the last question began.
+    /// The time at which the newest cached index was requested.
     pub(super) last_us: u64,
 }
 
 impl KnownIndexes {
-    /// Adds the answer to a question that began then.
+    /// Adds an index whose request started at `started_us`.
     pub(super) fn add(&self, group: GroupId, began_us: u64, index: u64) {
         let mut groups = self.0.lock();
         let known = groups.entry(group).or_default();
-        // Two leaders may be asked at once.
+        // Requests to two leaders may overlap and complete out of order.
         if known.last().is_some_and(|last| last.began_us >= began_us) {
             return;
         }
         known.push(KnownIndex { began_us, index });
-        // Of those that are old a few are enough: one for each doubling of the age.
+        // Thin out old entries, keeping one for each doubling of the age.
         let age = |known: &[KnownIndex], at: usize| began_us - known[at].began_us;
         let mut at = 1;
         while at + 1 < known.len() {
@@ -86,14 +86,15 @@ impl KnownIndexes {
         }
     }
 
-    /// When the last question began whose answer is no later than this index.
+    /// Returns the start time of the latest request whose index is at most `index`.
     pub(super) fn last_upto(&self, group: GroupId, index: u64) -> Option<u64> {
         let groups = self.0.lock();
         let last = groups.get(&group)?.iter().rfind(|known| known.index <= index)?;
         Some(last.began_us)
     }
 
-    /// The index of the first question that began at this time or later. Those of later ones would do as well, and may not be applied yet.
+    /// Returns the index of the first request that started at or after `since_us`. Later indexes would also be correct,
+    /// but may not be applied yet.
     pub(super) fn since(&self, group: GroupId, since_us: u64) -> Option<Known> {
         let groups = self.0.lock();
         let known = groups.get(&group)?;
@@ -124,7 +125,7 @@ mod tests {
         assert_eq!((index(101), index(200)), (Some(7), Some(7)));
         assert_eq!(index(201), None);
         known.add(GROUP, 150, 6);
-        assert_eq!(index(101), Some(7), "a late answer changes nothing");
+        assert_eq!(index(101), Some(7), "a late response is ignored");
     }
 
     #[tokio::test]
@@ -137,7 +138,7 @@ mod tests {
         let index = |max_age_s| router.known_index(GROUP, Duration::from_secs(max_age_s));
         assert_eq!((index(5), index(60)), (None, Some(5)));
         tokio::task::yield_now().await;
-        assert!(node.has_no_call(), "it is new enough for a while");
+        assert!(node.has_no_call(), "the index does not need a refresh yet");
         assert_eq!(index(15), Some(5));
         let asked = node.next_call(pin!(pending::<()>())).await;
         assert!(matches!(asked, ToConsensus::ReadIndex { .. }), "{asked:?}");

@@ -1,4 +1,4 @@
-//! Requests over real rings, with the test as consensusd.
+//! Tests requests over real rings, with the test acting as consensusd.
 
 use super::*;
 use crate::auth::Who;
@@ -23,7 +23,7 @@ use std::fmt::Debug;
 use std::pin::Pin;
 use tokio::time::sleep;
 
-/// Node 1 of three, with its gateway and without the others.
+/// The gateway of node 1 in a three-node cluster whose other nodes are not running.
 pub(crate) struct TestNode {
     pub(crate) router: Arc<Router>,
     pub(crate) services: Arc<Services>,
@@ -43,15 +43,15 @@ impl TestNode {
         TestNode { services: Services::new(&router), router, pump, consensus: Consensus::new(&node), _node: node }
     }
 
-    /// What this node knows of itself and others, which asks nobody by itself.
+    /// Creates the node statistics collector without starting its polling.
     pub(crate) fn vitals(&self) -> Arc<Vitals> {
         let mut own = self._node.attach(Role::Gateway);
         let boards = Boards { supervisor: own.peer_board(Role::Supervisor), storage: own.peer_board(Role::Storage) };
-        let samples = own.samples().expect("gatewayd has memory for them");
+        let samples = own.samples().expect("gatewayd has shared memory for samples");
         Vitals::new(self.router.clone(), Arc::new(boards), samples)
     }
 
-    /// consensusd reports who leads the meta group and the data group.
+    /// Sends a view with the given leaders of the meta group and the data group.
     pub(crate) fn set_leaders(&mut self, meta: u64, data: u64) {
         let view = Box::new(view(meta, data));
         self.consensus_sends(&FromConsensus::View(view));
@@ -62,24 +62,24 @@ impl TestNode {
         self.pump.turn().unwrap();
     }
 
-    /// The next call to consensusd, while this request is polled.
+    /// Polls `request` until consensusd receives a call, and returns that call.
     pub(crate) async fn next_call<T: Debug>(&mut self, mut request: Pin<&mut impl Future<Output = T>>) -> ToConsensus {
         let end = Instant::now() + Duration::from_secs(20);
         loop {
             if let std::task::Poll::Ready(answer) = futures::poll!(request.as_mut()) {
-                panic!("it is answered: {answer:?}");
+                panic!("the request completed unexpectedly: {answer:?}");
             }
             self.pump.turn().unwrap();
             if let Some(message) = self.consensus.receive() {
                 return message;
             }
-            assert!(Instant::now() < end, "consensusd is not asked");
-            // The delay between two attempts passes.
+            assert!(Instant::now() < end, "consensusd received no call");
+            // Let the retry delay elapse.
             tokio::task::yield_now().await;
         }
     }
 
-    /// The next call if it is a proposal: its number and its command.
+    /// Returns the number and command of the next call, which must be a proposal.
     pub(crate) async fn next_proposal<T: Debug>(&mut self, request: Pin<&mut impl Future<Output = T>>) -> (u64, Bytes) {
         match self.next_call(request).await {
             ToConsensus::Propose { call, command, .. } => (call, command),
@@ -87,13 +87,13 @@ impl TestNode {
         }
     }
 
-    /// Whether there is no further call to consensusd at this moment.
+    /// Returns whether no call to consensusd is currently queued.
     pub(crate) fn has_no_call(&mut self) -> bool {
         self.pump.turn().unwrap();
         self.consensus.receive().is_none()
     }
 
-    /// consensusd answers a proposal.
+    /// Responds to a proposal as consensusd.
     pub(crate) fn answer_proposal(&mut self, call: u64, result: Result<&Outcome, ConsensusError>) {
         let result = result.map(|outcome| encode(outcome).into());
         self.consensus_sends(&FromConsensus::Proposed { call, result, steps: None });
@@ -116,7 +116,7 @@ pub(crate) fn view(meta: u64, data: u64) -> ClusterView {
     let member = |id: u64| MemberView {
         id: NodeId(id),
         name: format!("node{id}"),
-        // Nobody listens there.
+        // Nothing listens on this port.
         addr: format!("127.0.0.{id}:1"),
         rest_addr: String::new(),
         version: String::new(),
@@ -206,7 +206,7 @@ async fn once_1_a_write_is_proposed_again_at_once_when_the_leader_changes() {
     let write = router.write(Who::itself(), "put", put(), None, None, later());
     tokio::pin!(write);
     let (first, command) = node.first_proposal(write.as_mut()).await;
-    // It is never answered: this node hands over, and leads again.
+    // The proposal never gets a response. This node transfers leadership and then regains it.
     node.set_leaders(1, 2);
     assert!(futures::poll!(write.as_mut()).is_pending());
     node.set_leaders(1, 1);
@@ -215,7 +215,7 @@ async fn once_1_a_write_is_proposed_again_at_once_when_the_leader_changes() {
     assert_eq!(again, command);
 }
 
-/// The answer is lost, and the key goes to another partition meanwhile: proposed there, it would take effect twice.
+/// The response is lost while the key moves to another partition. Proposing the write there would apply it twice.
 #[tokio::test]
 async fn part_4_a_write_stays_with_its_partition_until_that_has_refused_it() {
     let mut node = TestNode::new(Config::default());
@@ -239,7 +239,7 @@ async fn part_4_a_write_stays_with_its_partition_until_that_has_refused_it() {
     assert!(matches!(next, ToConsensus::Propose { group: GroupId(2), .. }), "{next:?}");
 }
 
-/// A write to this node, the leader, whose steps consensusd tells. Returns its part.
+/// Performs a write on the leader, with step timings from consensusd, and returns its entry in the slow request log.
 async fn traced_write(config: Config) -> v1::SlowPart {
     let mut node = TestNode::new(config);
     node.set_leaders(1, 1);
@@ -254,17 +254,17 @@ async fn traced_write(config: Config) -> v1::SlowPart {
     };
     let disk = |node, took_us| DiskTime { node: NodeId(node), took_us };
     let steps = WriteSteps { order_us: 10, quorum_us: 300, apply_us: 40, disks: vec![disk(1, 100), disk(3, 299)] };
-    // So long that those fit.
+    // Wait long enough for the reported steps to fit in the total time.
     sleep(Duration::from_millis(1)).await;
     node.consensus_sends(&FromConsensus::Proposed {
         call,
         result: Ok(encode(&Outcome::SessionOpen).into()),
         steps: Some(steps),
     });
-    // That it is no outcome of a write does not matter here.
+    // The outcome is not valid for a write, which does not matter here.
     assert!(write.await.is_err());
     let mut parts = router.metrics.slow.parts(0);
-    let part = parts.pop().expect("it is the slowest of all");
+    let part = parts.pop().expect("the only write is the slowest");
     assert_eq!((parts.len(), part.number), (0, origin.sequence));
     part
 }
@@ -312,7 +312,8 @@ async fn a_read_is_sent_again_at_once_when_the_leader_changes() {
     assert_ne!(second, first);
 }
 
-/// Asks for a page that a reader needs so long for, and that may be an hour old. Returns the index of the answer, and how often a reader was asked.
+/// Reads a page with a staleness bound of one hour, from a reader that takes `needed` to respond. Returns the applied
+/// index of the response and the number of reader calls.
 async fn read_page(node: &mut TestNode, needed: Duration) -> (Result<u64, ApiError>, usize) {
     let mut storage = node._node.attach(Role::Storage);
     let mut replies = storage.sender(Role::Gateway, Lane::Read(0));
@@ -353,18 +354,18 @@ async fn read_page(node: &mut TestNode, needed: Duration) -> (Result<u64, ApiErr
                 applied_index: read.min_index,
             };
             let reply = ReadReply::Reply { call: call.call, result: Ok(response) };
-            replies.try_send(&reply).unwrap().expect("there is room");
+            replies.try_send(&reply).unwrap().expect("the ring has free space");
             replies.publish();
         }
         sleep(Duration::from_millis(1)).await;
     }
 }
 
-/// A page that takes its time is no sign of a storaged that hangs: this node goes on to serve reads, and does not begin the page again unless
-/// it takes very long.
+/// A slow page does not indicate a hung storaged. The node keeps serving reads, and restarts the page only if it takes
+/// very long.
 #[tokio::test]
 async fn a_long_read_with_a_limit_is_served_also_by_a_node_that_is_alone() {
-    // Nobody listens at node 2.
+    // Node 2 is unreachable.
     for (leader, ms, asked) in [(1, 150, 1), (2, 150, 1), (2, 1_150, 2)] {
         let mut node = TestNode::new(Config::default());
         node.set_leaders(1, leader);

@@ -1,4 +1,4 @@
-//! The way of a client's request through this node, for the log of slow requests.
+//! Traces a client's request through this node for the slow request log.
 
 use super::Router;
 use crate::telemetry::metrics::Hop;
@@ -8,18 +8,20 @@ use mareedb_ipc::wire::{GroupId, NodeId};
 use parking_lot::Mutex;
 use std::time::{Duration, Instant};
 
-/// A hop that a request has taken. An attempt that follows another one goes on with its hop, and with the pause between them.
+/// The time that a request spent in one hop. A retry extends the same span, which then includes the delay between
+/// attempts.
 #[derive(Clone, Copy)]
 struct Taken {
     hop: Hop,
     from: Duration,
-    /// `None`: it goes on.
+    /// The end of the hop, or `None` while it is in progress.
     until: Option<Duration>,
-    /// Another node that carries it out.
+    /// The remote node that executes the hop, if any.
     node: Option<NodeId>,
 }
 
-/// Most different hops of one request: a write forwards and proposes, a read asks for an index, reads, and forwards.
+/// Maximum number of distinct hops per request. A write may forward and propose, and a read may fetch an index, read
+/// and forward.
 const HOPS_MAX: usize = 3;
 
 #[derive(Default)]
@@ -29,11 +31,12 @@ struct Way {
     write: Option<WriteId>,
     steps: Option<WriteSteps>,
     awaits: bool,
-    /// An attempt found nobody to send it to.
+    /// Whether an attempt found no node to send the request to.
     has_waited: bool,
 }
 
-/// A request on its way. When this is dropped, its part is kept if it was among the slowest, also when the client has gone before.
+/// The trace of a request in flight. On drop, the trace is recorded if the request was among the slowest, even if the
+/// client has disconnected.
 pub(super) struct Trace<'a> {
     router: &'a Router,
     operation: &'static str,
@@ -43,7 +46,7 @@ pub(super) struct Trace<'a> {
 }
 
 impl<'a> Trace<'a> {
-    /// A request begins that is there as a whole.
+    /// Starts tracing a request that has been fully received.
     pub(super) fn begin(router: &'a Router, operation: &'static str, key: &'a [u8]) -> Trace<'a> {
         Trace { router, operation, key, began: Instant::now(), way: Mutex::default() }
     }
@@ -52,19 +55,19 @@ impl<'a> Trace<'a> {
         at.saturating_duration_since(self.began)
     }
 
-    /// It goes to a group: a write with this identity.
+    /// Records the request's group and, for a write, its id.
     pub(super) fn routed(&self, group: GroupId, write: Option<WriteId>) {
         let mut way = self.way.lock();
         (way.group, way.write) = (Some(group), write);
     }
 
-    /// A hop begins. `node`: another one that carries it out.
+    /// Records the start of a hop. `node` is the remote node that executes it, if any.
     pub(super) fn enter(&self, hop: Hop, node: Option<NodeId>, at: Instant) {
         let from = self.since(at);
         let mut way = self.way.lock();
-        // What waited for a leader was not held up by this gateway.
+        // Time spent waiting for a leader does not count as a delay in this gateway.
         let is_first = way.hops[0].is_none() && !way.has_waited;
-        // Whatever goes on was given up: another leader is asked.
+        // Any unfinished hop was abandoned in favour of another leader.
         for taken in way.hops.iter_mut().flatten() {
             taken.until.get_or_insert(from);
         }
@@ -79,7 +82,7 @@ impl<'a> Trace<'a> {
         }
     }
 
-    /// The hop is over.
+    /// Records the end of a hop.
     pub(super) fn leave(&self, hop: Hop, at: Instant) {
         let until = self.since(at);
         let mut way = self.way.lock();
@@ -89,18 +92,18 @@ impl<'a> Trace<'a> {
         }
     }
 
-    /// What consensusd tells of a write that this node led.
+    /// Records the step timings that consensusd reported for a write that this node led.
     pub(super) fn led(&self, steps: WriteSteps) {
         self.way.lock().steps = Some(steps);
     }
 
-    /// Nobody could be asked yet: it waits for a leader, or for this node.
+    /// Records that the request could not be sent yet, because it is waiting for a leader or for this node to be ready.
     pub(super) fn waits(&self) {
         let mut way = self.way.lock();
         way.has_waited |= way.hops[0].is_none();
     }
 
-    /// Leaves the request out of the log: it waits for something that is still to come.
+    /// Excludes the request from the log, because it deliberately waits for a future event.
     pub(super) fn awaits(&self) {
         self.way.lock().awaits = true;
     }
@@ -141,8 +144,8 @@ impl Drop for Trace<'_> {
     }
 }
 
-/// The steps of a write that this node led, within the time from when it was sent to consensusd until its outcome came. What consensusd does not
-/// account for is the wait until it took the write.
+/// Lays out the steps of a write that this node led, between sending it to consensusd and receiving its outcome. Time
+/// that consensusd does not account for is attributed to waiting for consensusd to pick up the write.
 pub(crate) fn leader_steps(steps: &WriteSteps, from: Duration, took: Duration) -> Vec<Step> {
     let us = |us: u32| Duration::from_micros(us.into());
     let (quorum, apply) = (us(steps.quorum_us), us(steps.apply_us));
@@ -151,7 +154,7 @@ pub(crate) fn leader_steps(steps: &WriteSteps, from: Duration, took: Duration) -
     let step = |name, node, from, took| Step { name, node, from, took };
     let disks = steps.disks.iter();
     let disks = disks.map(|disk| step("disk", Some(disk.node), logged, us(disk.took_us)));
-    // The last of them made the quorum.
+    // The last disk completed the quorum.
     let last = steps.disks.last().map(|disk| disk.node);
     [step(Hop::Order.label(), None, from, order)]
         .into_iter()

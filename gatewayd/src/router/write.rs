@@ -1,4 +1,4 @@
-//! Writes: proposed, and proposed again, until their outcome is known.
+//! The write path, which proposes a write and retries until its outcome is known.
 
 use super::errors::{consensus_error, refusal};
 use super::session::Request;
@@ -19,25 +19,26 @@ use mareedb_ipc::wire::{GroupId, decode};
 use std::pin::pin;
 use tokio::time::{Instant, timeout_at};
 
-/// A transaction, with who asks for it.
+/// A transaction and its caller.
 struct Write<'a> {
     who: &'a Who,
-    /// The user, who is allowed to; empty: none.
+    /// The authorized user's name, or empty if there is no user.
     by: &'a str,
-    /// Its name in metrics.
+    /// The operation name used in metrics.
     operation: &'static str,
     txn: &'a Authorized<Txn>,
     idempotency: Option<IdempotencyKey>,
     signature: Option<Box<ClientSignature>>,
-    /// `None`: the partition of its first key.
+    /// The target partition, or `None` for the partition of the first key.
     part: Option<&'a Part>,
 }
 
 impl Router {
-    /// Applies a transaction once, however often it has to be proposed. `operation`: its name in metrics.
+    /// Applies a transaction once, however often it has to be proposed. `operation` is its name in metrics.
     ///
     /// # Errors
-    /// The state machine's refusal; after `deadline` NO_QUORUM or NOT_READY if it was certainly not proposed, else OUTCOME_UNKNOWN.
+    /// Returns the state machine's rejection. Once `deadline` has passed, returns NO_QUORUM or NOT_READY if the write
+    /// was definitely not proposed, and OUTCOME_UNKNOWN otherwise.
     pub async fn write(
         &self,
         who: &Who,
@@ -59,7 +60,7 @@ impl Router {
         let mut may_adopt = true;
         let done = loop {
             match self.write_by(&write, deadline).await {
-                // Its partition may not have heard of its lease yet. Boxed, since it is rare.
+                // The partition may not have adopted the lease yet. Boxed, because this path is rare.
                 Err(error) if error.code == ErrorCode::NotFound && std::mem::take(&mut may_adopt) => {
                     match Box::pin(self.adopt_leases(&first_key(&txn), &txn, deadline)).await {
                         Ok(true) => {}
@@ -74,7 +75,8 @@ impl Router {
         done
     }
 
-    /// Carries out an operation about a whole partition for this node itself, unless that is [`super::outdated`].
+    /// Executes an internal operation on a whole partition. Fails with [`super::outdated`] if the partition has been
+    /// split.
     pub(crate) async fn write_in(
         &self,
         part: &Part,
@@ -106,7 +108,8 @@ impl Router {
         Ok(self.write_by(&write, deadline).await?.results.pop())
     }
 
-    /// The partition that a write goes to first. One whose keys are in several is refused, unless an earlier request may have left its outcome there.
+    /// Selects the partition for a write. A write that spans partitions is rejected, unless the selected partition may
+    /// hold the outcome of an earlier request.
     fn route(&self, write: &Write<'_>, key: &[u8], rejected_by: Option<GroupId>) -> Result<Part, AttemptError> {
         let part = match write.part {
             Some(_) if rejected_by.is_some() => return Err(AttemptError::Final(super::outdated())),
@@ -115,7 +118,7 @@ impl Router {
         };
         if (write.idempotency.is_none() || rejected_by == Some(part.group)) && !write.txn.is_within(&part.range) {
             let why = format!(
-                "the keys of the transaction are in more than one partition: {} is in partition {}, and not all others are; nothing was done",
+                "the transaction was not executed because its keys are in more than one partition: {} is in partition {}, but some other keys are not",
                 display_key(key),
                 part.group.0
             );
@@ -143,7 +146,7 @@ impl Router {
         let (connected_at, policy_version) = (self.pauses.connection(), self.access.version());
         let needs_level = txn.needs_watch_level() || !by.is_empty();
         if needs_level {
-            // MEM-6: a node that does not know the operation would end on it.
+            // MEM-6: a node that does not know the operation would crash on it.
             self.await_watch_level(deadline).await?;
         }
         let key = first_key(txn);
@@ -157,7 +160,7 @@ impl Router {
         let (mut uncertain, mut is_repeat, mut rejected_by) = (false, false, None);
         let mut request: Option<(GroupId, Request, Bytes)> = None;
         loop {
-            // ACCESS-2: its rights may have ended while it waited.
+            // ACCESS-2: the caller's permissions may have been revoked while the write waited.
             let allowed = match std::mem::replace(&mut is_repeat, true) {
                 true => {
                     Box::pin(async {
@@ -173,7 +176,7 @@ impl Router {
             };
             let attempt = async {
                 allowed.map_err(AttemptError::Final)?;
-                // PART-4: it stays with its group until that has said what became of it, wherever its key is by now.
+                // PART-4: retry in the same group until it reports an outcome, even if the key has since moved.
                 let (group, command) = match &request {
                     Some((group, _, command)) => (*group, command.clone()),
                     None => {
@@ -192,7 +195,7 @@ impl Router {
             };
             let result = match timeout_at(deadline, attempt).await {
                 Ok(result) => result,
-                // The deadline came in the middle of an attempt, which may have proposed it.
+                // The deadline interrupted an attempt, which may have proposed the write.
                 Err(_) if request.is_some() => Err(AttemptError::Uncertain),
                 // Without a session nothing was proposed.
                 Err(_) => Err(AttemptError::NotProposed(
@@ -209,7 +212,8 @@ impl Router {
                         }
                         return Ok(result);
                     }
-                    // This attempt applied nothing. Whether an earlier one did was forgotten with the session (ONCE-1).
+                    // This attempt applied nothing, but the outcome of any earlier attempt was lost with the session
+                    // (ONCE-1).
                     Outcome::SessionUnknown => {
                         if let Some((of, lost, _)) = request.take() {
                             self.sessions.on_unknown(of, lost.origin.session);
@@ -217,29 +221,30 @@ impl Router {
                         if uncertain {
                             return Err(ApiError::new(
                                 ErrorCode::OutcomeUnknown,
-                                "the gateway's session has expired before the outcome was known",
+                                "the gateway's session expired before the outcome was known",
                             ));
                         }
                         rerouted("the gateway's session had expired")
                     }
-                    // No attempt of this number has applied anything, or ever will: routed again, with a new one.
+                    // No attempt with this sequence number has been or will be applied, so reroute the write with a new
+                    // number.
                     Outcome::WrongEpoch { .. } => {
                         (rejected_by, uncertain) = (request.take().map(|(group, ..)| group), false);
-                        rerouted("the partition of the key takes no writes until its split has ended")
+                        rerouted("the key's partition accepts no writes until its split is complete")
                     }
-                    // All members have the level, and the group logs it in a moment.
+                    // All members support the format level, and the group will log it shortly.
                     Outcome::Unsupported if needs_level => {
                         request = None;
-                        rerouted("the group has not logged its level yet")
+                        rerouted("the partition has not enabled the required format level yet")
                     }
                     other => return Err(refusal(other)),
                 },
-                // This refusal says nothing about a copy that an earlier attempt proposed (ONCE-1).
+                // This rejection does not rule out that an earlier attempt takes effect (ONCE-1).
                 Err(AttemptError::Final(error)) if uncertain => {
                     return Err(ApiError::new(
                         ErrorCode::OutcomeUnknown,
                         format!(
-                            "an attempt had no answer, so that the write may or may not take effect; another one was refused: {}",
+                            "an attempt received no response, so the write may or may not take effect; a retry was rejected: {}",
                             error.message
                         ),
                     ));
@@ -255,7 +260,7 @@ impl Router {
                 return Err(if uncertain {
                     ApiError::new(
                         ErrorCode::OutcomeUnknown,
-                        "no answer within timeout_ms; the write may or may not take effect",
+                        "no response within timeout_ms; the write may or may not take effect",
                     )
                 } else {
                     why.into_api_error()
@@ -297,7 +302,7 @@ impl Router {
         }
     }
 
-    /// Whether a command fits the rings: they hold the largest request, and a little more.
+    /// Checks that a command fits in the rings, which hold slightly more than the largest request.
     fn check_command(&self, command: &Bytes) -> Result<(), AttemptError> {
         let max = self.config.limits.request_bytes_max;
         if command.len() as u64 <= max + MESSAGE_EXTRA_BYTES / 2 {
@@ -306,13 +311,13 @@ impl Router {
         Err(AttemptError::Final(ApiError::new(
             ErrorCode::ValueTooLarge,
             format!(
-                "the request has {} bytes, comparisons and all branches included, at most {max} (limits.request_bytes_max)",
+                "the request is {} bytes long, including comparisons and all branches; the limit is {max} (limits.request_bytes_max)",
                 command.len()
             ),
         )))
     }
 
-    /// Has a command applied by the leader of its group, in one attempt.
+    /// Makes one attempt to have the group's leader apply a command.
     pub(super) async fn propose(
         &self,
         trace: Option<&Trace<'_>>,
@@ -356,7 +361,7 @@ impl Router {
     }
 }
 
-/// The error of an attempt that applied nothing, and whose successor is routed again.
+/// Returns the error for an attempt that applied nothing and must be routed again.
 fn rerouted(why: &str) -> AttemptError {
     AttemptError::NotProposed(ErrorCode::NotReady, why.into())
 }

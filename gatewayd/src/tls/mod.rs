@@ -1,4 +1,5 @@
-//! TLS on both ports, and to other nodes (docs/tls.md). The supervisor reads and checks the files; this is what is in use.
+//! TLS for both ports and for connections to other nodes (docs/tls.md). The supervisor reads and validates the
+//! certificate files, and this module holds the active configuration.
 
 mod plaintext;
 
@@ -24,12 +25,13 @@ use tokio_rustls::{LazyConfigAcceptor, TlsConnector};
 
 /// The first byte of a handshake.
 pub(crate) const HANDSHAKE: u8 = 0x16;
-/// SEC-6: handshakes of one address at once, and the time between further ones. Those of nodes are counted apart.
+/// SEC-6: the handshake rate limit per address, as a burst size and the interval between further handshakes. Handshakes
+/// from nodes are counted separately.
 const HANDSHAKES: (u32, Duration) = (256, Duration::from_millis(4));
-/// One that would have to wait longer is ended.
+/// A handshake that the rate limit would delay for longer than this is rejected.
 const HANDSHAKE_WAIT_MAX: Duration = Duration::from_secs(5);
 
-/// Bytes in both directions.
+/// A bidirectional byte stream.
 pub trait Io: AsyncRead + AsyncWrite + Send + Unpin {}
 
 impl<S: AsyncRead + AsyncWrite + Send + Unpin> Io for S {}
@@ -40,9 +42,9 @@ pub type Socket = Box<dyn Io>;
 /// A connection after its handshake.
 pub(crate) struct Secured {
     pub(crate) socket: Socket,
-    /// The other end's. It is verified.
+    /// The remote end's verified certificate.
     pub(crate) certificate: Option<Certificate>,
-    /// Whether it was verified as that of a node of this cluster.
+    /// Whether the certificate was verified as belonging to a node of this cluster.
     pub(crate) is_node: bool,
 }
 
@@ -51,11 +53,11 @@ struct State {
     mode: TlsMode,
     cluster: String,
     files: Certificates,
-    /// `None`: the mode is off.
+    /// The active configuration, or `None` if TLS is off.
     node: Option<Arc<NodeTls>>,
-    /// How often the files were replaced, and how often by ones that lack a CA.
+    /// Number of certificate reloads, and how many of them removed a CA.
     renewals: (u64, u64),
-    /// Fingerprints.
+    /// Fingerprints of the certificates that the policy denies.
     refused: BTreeSet<String>,
     has_users: bool,
 }
@@ -66,11 +68,11 @@ impl State {
     }
 }
 
-/// What a connection was accepted under.
+/// The reload counters at the time a connection was established.
 #[derive(Clone, Copy)]
 pub(crate) struct Renewals((u64, u64));
 
-/// This node's TLS.
+/// This node's TLS state.
 pub struct Tls {
     state: watch::Sender<State>,
     handshakes: RateLimit<(IpAddr, bool)>,
@@ -90,7 +92,7 @@ impl Default for Tls {
 }
 
 impl Tls {
-    /// Takes the mode and the cluster's name.
+    /// Sets the TLS mode and the cluster name.
     pub(crate) fn configure(&self, config: &Config) {
         self.state.send_modify(|state| {
             state.mode = config.tls.mode;
@@ -98,7 +100,7 @@ impl Tls {
         });
     }
 
-    /// Takes what the supervisor has posted.
+    /// Installs the certificates that the supervisor has published.
     pub(crate) fn take(&self, files: Certificates) -> Result<(), Unfit> {
         let node = match &*self.state.borrow() {
             state if state.files == files => return Ok(()),
@@ -122,7 +124,7 @@ impl Tls {
         Ok(())
     }
 
-    /// Takes what the policy says.
+    /// Applies the parts of the access policy that affect TLS.
     pub(crate) fn set_rules(&self, has_users: bool, refused: &[String]) {
         self.state
             .send_modify(|state| (state.has_users, state.refused) = (has_users, refused.iter().cloned().collect()));
@@ -132,17 +134,17 @@ impl Tls {
         self.state.borrow().mode
     }
 
-    /// `None`: the mode is off.
+    /// Returns the active configuration, or `None` if TLS is off.
     pub(crate) fn node(&self) -> Option<Arc<NodeTls>> {
         self.state.borrow().node.clone()
     }
 
-    /// Why the file on the disk is not taken.
+    /// Returns the reason why the certificate file on disk was rejected, if it was.
     pub(crate) fn problem(&self) -> Option<String> {
         self.state.borrow().files.problem.clone()
     }
 
-    /// Why this node has no stream without TLS; `None`: it may.
+    /// Returns the reason why this node requires TLS on peer streams, or `None` if plaintext is allowed.
     pub(crate) fn why_not_plain(&self) -> Option<&'static str> {
         match *self.state.borrow() {
             State { mode: TlsMode::Required, .. } => Some("tls.mode is required"),
@@ -152,27 +154,27 @@ impl Tls {
         }
     }
 
-    /// Why a verified certificate is not that of the node with this name; `None`: it is.
+    /// Returns a reason if a verified certificate is not valid for the named node.
     pub(crate) fn why_not_of(&self, certificate: &Certificate, name: &str) -> Option<String> {
         let state = self.state.borrow();
         // SEC-7
         if state.refuses(certificate) {
-            return Some(format!("the certificate of {name} is refused (maree-db-cli auth show)"));
+            return Some(format!("the certificate of {name} is on the cluster's list of refused certificates (see maree-db-cli auth show)"));
         }
         // SEC-4
         let named = certificate.name_of(Kind::Node, &state.cluster);
-        (named != Some(name)).then(|| format!("{name} shows the certificate of {}", named.unwrap_or("no node")))
+        (named != Some(name)).then(|| format!("{name} presented a certificate that belongs to {}", named.unwrap_or("no node")))
     }
 
-    /// To be read before a handshake.
+    /// Returns the reload counters. Read them before starting a handshake.
     pub(crate) fn renewals(&self) -> Renewals {
         Renewals(self.state.borrow().renewals)
     }
 
-    /// Completes when a connection has to be made anew: its certificate is refused, or may be of a CA that is gone. One between nodes that has no
-    /// certificate: when that is forbidden, or TLS may work now.
+    /// Completes when a connection must be re-established, because its certificate is denied or may come from a removed
+    /// CA. For a peer connection without a certificate, completes when plaintext becomes forbidden or TLS may now work.
     pub(crate) async fn outdated(&self, Renewals(since): Renewals, certificate: Option<&Certificate>) {
-        // A client is told so at its next request.
+        // A client stays connected and gets an error on its next request instead.
         let ends_if_refused =
             certificate.is_some_and(|it| it.identity.as_ref().is_some_and(|it| it.kind == Kind::Node));
         let is_outdated = |state: &State| match certificate {
@@ -183,17 +185,17 @@ impl Tls {
         let _ = self.state.subscribe().wait_for(is_outdated).await;
     }
 
-    /// Makes the handshake of a connection that begins with one. The caller limits the time.
+    /// Performs the server side of a TLS handshake. The caller must enforce a timeout.
     pub(crate) async fn accept(&self, stream: TcpStream, from: IpAddr) -> io::Result<Secured> {
         let begun = LazyConfigAcceptor::new(Acceptor::default(), stream).await?;
         let protocols = begun.client_hello().alpn();
         let is_node = protocols.is_some_and(|mut all| all.any(|one| one == PEER_PROTOCOL));
-        // SEC-6: who sends nothing has cost nothing so far, and holds nothing that others need.
-        // Nodes share their network with others.
+        // SEC-6: up to this point, a silent client has cost nothing and holds no shared resource. Nodes are limited by
+        // address, because they share their network with other hosts.
         let caller = (if is_node { from } else { network(from) }, is_node);
         let wait = self.handshakes.wait(&caller);
         if wait > HANDSHAKE_WAIT_MAX {
-            return Err(io::Error::other("too many handshakes of one address"));
+            return Err(io::Error::other("too many TLS handshakes from one address"));
         }
         self.handshakes.charge(caller);
         if !wait.is_zero() {
@@ -208,7 +210,8 @@ impl Tls {
         Ok(Secured { socket: Box::new(stream), certificate, is_node })
     }
 
-    /// Makes the handshake with another node. Whether that takes this one's certificate, the first read shows.
+    /// Performs the TLS handshake with another node. Only the first read reveals whether the peer accepted this node's
+    /// certificate.
     pub(crate) async fn connect(&self, stream: TcpStream) -> io::Result<(Socket, Certificate)> {
         let node = self.node().ok_or(io::ErrorKind::Unsupported)?;
         let address = ServerName::from(stream.peer_addr()?.ip());
@@ -220,6 +223,6 @@ impl Tls {
 }
 
 pub(crate) fn needs_tls() -> ApiError {
-    ApiError::bad_request("this node takes only TLS: use https:// on the same port; nothing was done")
-        .with_remedy("maree-db-cli and curl need the CA: --ca ca.pem, --cacert ca.pem.")
+    ApiError::bad_request("the request was not executed because this node requires TLS: use https:// on the same port")
+        .with_remedy("Pass the CA certificate with --ca ca.pem (maree-db-cli) or --cacert ca.pem (curl).")
 }

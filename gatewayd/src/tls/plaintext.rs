@@ -1,4 +1,4 @@
-//! Counts the connections without TLS: an operator requires it when there are no more.
+//! Counts plaintext connections, so that an operator can require TLS once none remain.
 
 use mareedb_api::v1;
 use mareedb_ipc::world::wall_ms;
@@ -8,10 +8,10 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// Addresses that are remembered.
+/// Maximum number of remembered addresses.
 const CALLERS_MAX: usize = 8;
 
-/// Who has made a connection.
+/// The origin of a plaintext connection.
 #[derive(Clone, Copy)]
 pub(crate) enum PlainKind {
     Client,
@@ -20,13 +20,13 @@ pub(crate) enum PlainKind {
 
 #[derive(Default)]
 pub(crate) struct Plain {
-    /// By kind: how many were opened, and how many closed.
+    /// Number of opened and closed connections of each kind.
     counts: [[AtomicU64; 2]; 2],
-    /// With when each came last, the newest first.
+    /// Recent addresses with the time of their last connection, newest first.
     callers: Mutex<VecDeque<(IpAddr, u64)>>,
 }
 
-/// Counts as open until it is dropped.
+/// Counts a plaintext connection as open until dropped.
 pub(crate) struct PlainConnection(Arc<Plain>, PlainKind);
 
 impl Plain {
@@ -39,7 +39,7 @@ impl Plain {
         PlainConnection(self.clone(), kind)
     }
 
-    /// How many were opened, and how many are open.
+    /// Returns the total number of connections opened and the number still open.
     pub(crate) fn count(&self, kind: PlainKind) -> (u64, u64) {
         let [opened, closed] = self.counts[kind as usize].each_ref().map(|count| count.load(Ordering::Relaxed));
         (opened, opened.saturating_sub(closed))

@@ -1,11 +1,13 @@
-//! The byte budget: how many bytes of request bodies, or of answers, a node holds at once; and the time limit of a body.
+//! The byte budget, which limits the memory that a node holds for request bodies or responses, and the deadline for
+//! receiving a body.
 //!
-//! A body takes capacity as it arrives, and releases it when its request is answered. Slots among the requests in flight are only taken by
-//! complete requests, so that without this a few connections with many unfinished bodies would take all memory. Non-goals: bytes that
-//! nobody has read yet, which HTTP's flow control limits by connection.
+//! A body reserves capacity as it arrives and releases it when its request completes. Only fully received requests
+//! occupy admission slots, so without this budget a few connections with many unfinished bodies could exhaust memory.
+//! Bytes that the node has not read yet are out of scope, because HTTP flow control limits them per connection.
 //!
-//! **Invariant.** BODY-1: a body that breaks off is an error for whoever reads it, however the connection ended. hyper reports some of these
-//! ends as if the body were whole: a reset with `NO_ERROR`, and a connection that it closed itself because the client answered no pings.
+//! **Invariant.** BODY-1: reading a truncated body fails, however the connection ended. In two cases hyper reports a
+//! truncated body as complete: after a reset with `NO_ERROR`, and after closing the connection itself because the
+//! client did not respond to pings.
 
 use bytes::Bytes;
 use http::{Request, Version};
@@ -17,10 +19,10 @@ use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::task::{Context, Poll};
 use tokio::time::{Instant, Sleep, sleep_until};
 
-/// Bytes that a request or answer takes beside its body, which limits the number of empty ones.
+/// Bytes charged for each request or response in addition to its body. This bounds the number of empty messages.
 pub(crate) const OVERHEAD_BYTES: usize = 4 << 10;
 
-/// A limit of the bytes that are held at once.
+/// A limit on the number of bytes held at any one time.
 #[derive(Debug)]
 pub struct ByteBudget {
     taken: AtomicUsize,
@@ -28,7 +30,7 @@ pub struct ByteBudget {
     refusals: AtomicU64,
 }
 
-/// The capacity that a request holds, until this is dropped.
+/// Capacity reserved for a request, released on drop.
 #[derive(Debug)]
 pub struct RequestCapacity {
     budget: Arc<ByteBudget>,
@@ -36,18 +38,18 @@ pub struct RequestCapacity {
 }
 
 impl ByteBudget {
-    /// A budget of `max` bytes.
+    /// Creates a budget of `max` bytes.
     pub fn new(max: usize) -> Arc<ByteBudget> {
         Arc::new(ByteBudget { taken: AtomicUsize::new(0), max, refusals: AtomicU64::new(0) })
     }
 
-    /// Takes capacity for a request whose body is still to come, if there is any.
+    /// Reserves capacity for a request whose body has not arrived yet. Returns `None` if the budget is exhausted.
     pub fn take_request(self: &Arc<Self>) -> Option<Arc<RequestCapacity>> {
         let capacity = Arc::new(RequestCapacity { budget: self.clone(), bytes: AtomicUsize::new(0) });
         capacity.grow(OVERHEAD_BYTES).then_some(capacity)
     }
 
-    /// Takes capacity for so many bytes. `false`: more than `max` would be taken then.
+    /// Reserves `bytes` of capacity. Returns `false` if the total would exceed `max`.
     pub(crate) fn take(&self, bytes: usize, max: usize) -> bool {
         let more = self.taken.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |taken| {
             let after = taken.checked_add(bytes)?;
@@ -56,7 +58,7 @@ impl ByteBudget {
         more.is_ok()
     }
 
-    /// Releases capacity that was taken.
+    /// Releases reserved capacity.
     pub(crate) fn release(&self, bytes: usize) {
         self.taken.fetch_sub(bytes, Ordering::Relaxed);
     }
@@ -66,27 +68,27 @@ impl ByteBudget {
         self.max
     }
 
-    /// Whether there is no capacity for the largest answer. The budget is never used to its last byte, so that a check for less would let
-    /// answers be read which are refused then.
+    /// Returns whether a response of `largest` bytes would not fit. The budget is never used to its last byte, so
+    /// checking for a smaller size would admit reads whose responses are then rejected.
     pub(crate) fn is_full(&self, largest: usize) -> bool {
         let taken = self.taken.load(Ordering::Relaxed);
         let after = taken.saturating_add(largest).saturating_add(OVERHEAD_BYTES);
         after > self.max
     }
 
-    /// Counts a refused answer.
+    /// Counts a rejected response.
     pub(crate) fn count_refusal(&self) {
         self.refusals.fetch_add(1, Ordering::Relaxed);
     }
 
-    /// Number of refused answers.
+    /// Returns the number of rejected responses.
     pub(crate) fn refusals(&self) -> u64 {
         self.refusals.load(Ordering::Relaxed)
     }
 }
 
 impl RequestCapacity {
-    /// Takes capacity for so many more bytes; `false`: there is none.
+    /// Reserves `bytes` of additional capacity. Returns `false` if the budget is exhausted.
     pub(crate) fn grow(&self, bytes: usize) -> bool {
         let more = self.budget.take(bytes, self.budget.max);
         if more {
@@ -102,28 +104,29 @@ impl Drop for RequestCapacity {
     }
 }
 
-/// A body that takes capacity as it arrives, within a time limit. Its errors carry an [`ApiError`].
+/// A request body that reserves capacity as it arrives and must be complete by a deadline. Its errors carry an
+/// [`ApiError`].
 #[derive(Debug)]
 pub struct Metered<B = Incoming> {
     body: B,
-    /// `None`: there is no body.
+    /// The reserved capacity, or `None` if the request has no body.
     capacity: Option<Arc<RequestCapacity>>,
     until: Instant,
-    /// Set at the first wait.
+    /// The deadline timer, created when the body first has to wait.
     timer: Option<Pin<Box<Sleep>>>,
-    /// HTTP/2 marks the end of a body with a flag of its own, END_STREAM.
+    /// Whether the protocol marks the end of the body explicitly, as HTTP/2 does with END_STREAM.
     has_end_flag: bool,
 }
 
 impl<B: Body> Metered<B> {
-    /// The same request with a body that has to be complete by `until`.
+    /// Wraps the request's body so that it is metered and must be complete by `until`.
     pub fn request(request: Request<B>, capacity: Option<Arc<RequestCapacity>>, until: Instant) -> Request<Metered<B>> {
         let has_end_flag = request.version() == Version::HTTP_2;
         request.map(|body| Metered { body, capacity, until, timer: None, has_end_flag })
     }
 
-    /// Whether a body that has ended is complete: its content-length has come, and over HTTP/2 END_STREAM. Chunks over HTTP/1.1 have an end
-    /// that hyper waits for itself.
+    /// Returns whether a body that has ended is complete: all content-length bytes have arrived and, over HTTP/2, so
+    /// has END_STREAM. hyper itself waits for the terminator of a chunked HTTP/1.1 body.
     fn is_complete(&self) -> bool {
         self.body.size_hint().lower() == 0 && (!self.has_end_flag || self.body.is_end_stream())
     }
@@ -146,7 +149,7 @@ where
             return timer.as_mut().poll(context).map(|()| Some(Err(late().to_status())));
         };
         Poll::Ready(match frame {
-            None => (!self.is_complete()).then(|| Err(broken_off("its end is missing"))),
+            None => (!self.is_complete()).then(|| Err(broken_off("the stream ended early"))),
             Some(Err(broken)) => Some(Err(broken_off(broken))),
             Some(Ok(frame)) => {
                 let bytes = frame.data_ref().map_or(0, Bytes::len);
@@ -165,23 +168,24 @@ where
     }
 }
 
-/// The error of a body that broke off (BODY-1). The code matters: tonic takes a request that ends with `CANCELLED` for complete.
+/// Returns the error for a truncated body (BODY-1). The code matters, because tonic treats a request that ends with
+/// `CANCELLED` as complete.
 fn broken_off(why: impl std::fmt::Display) -> tonic::Status {
-    ApiError::bad_request(format!("the request's body broke off, nothing was done: {why}"))
+    ApiError::bad_request(format!("the request was not executed because its body is incomplete: {why}"))
         .with_remedy("Send the whole request again.")
         .to_status()
 }
 
-/// The error of a body that does not come in time.
+/// Returns the error for a body that does not arrive in time.
 pub(crate) fn late() -> ApiError {
-    ApiError::bad_request("the request's body did not come in time; nothing was done")
+    ApiError::bad_request("the request was not executed: its body did not arrive in time")
 }
 
-/// The error when a body finds no capacity.
+/// Returns the error for a body that does not fit in the budget.
 pub fn no_capacity() -> ApiError {
     ApiError::new(
         ErrorCode::Overloaded,
-        "the bodies of the requests in flight take as much memory as this node has for them",
+        "this node is overloaded: the bodies of requests in flight have reached their memory limit",
     )
 }
 

@@ -12,7 +12,7 @@ use tokio::time::timeout;
 
 const LONG: Duration = Duration::from_secs(60);
 
-/// A body that never comes.
+/// A body that never arrives.
 struct NeverSent;
 impl Body for NeverSent {
     type Data = Bytes;
@@ -38,7 +38,7 @@ async fn bodies_take_capacity_until_their_requests_are_answered() {
     let whole = metered(body.clone(), Some(first.clone()), later());
     let held = whole.collect().await.unwrap();
     let second = budget.take_request().unwrap();
-    assert!(budget.take_request().is_none(), "all capacity is taken");
+    assert!(budget.take_request().is_none(), "all capacity is reserved");
     let refused = metered(body, Some(second), later()).collect().await;
     let error = ApiError::from_status(&refused.unwrap_err()).unwrap();
     assert_eq!(error.code, ErrorCode::Overloaded);
@@ -52,7 +52,7 @@ fn the_budget_is_full_without_capacity_for_the_largest() {
     let whole = ANSWER + OVERHEAD_BYTES;
     let budget = ByteBudget::new(3 * whole + whole / 2);
     for held in 0..3 {
-        assert!(!budget.is_full(ANSWER), "{held} are held");
+        assert!(!budget.is_full(ANSWER), "{held} responses are held");
         assert!(budget.take(whole, budget.max()));
     }
     assert!(budget.is_full(ANSWER));
@@ -68,18 +68,18 @@ async fn a_body_that_does_not_come_in_time_is_an_error() {
     assert_eq!(error.code, ErrorCode::BadRequest);
 }
 
-/// What a client does while the node reads the body.
+/// The client's behaviour while the node reads the body.
 #[derive(Debug)]
 enum ClientAction {
-    /// Sends this, and waits.
+    /// Sends these bytes and waits.
     Sends(Vec<u8>),
-    /// Sends this, and closes the connection.
+    /// Sends these bytes and closes the connection.
     Closes(Vec<u8>),
-    /// Nothing any more, not even an answer to HTTP/2's pings.
+    /// Sends nothing more, not even responses to HTTP/2 pings.
     Hangs,
 }
 
-/// What the node reads of a request's body that reaches hyper in two parts over a real connection.
+/// Sends a request to hyper in two parts over a real connection, and returns the body as the node reads it.
 async fn received(begins: &[u8], action: ClientAction) -> Result<Bytes, tonic::Status> {
     let (mut client, server) = duplex(64 << 10);
     let (sender, mut receiver) = mpsc::unbounded_channel();
@@ -123,11 +123,11 @@ async fn received(begins: &[u8], action: ClientAction) -> Result<Bytes, tonic::S
     body.unwrap()
 }
 
-/// BODY-1
+/// Asserts that the body is reported as truncated (BODY-1).
 #[track_caller]
 fn assert_broken_off(what: &str, body: Result<Bytes, tonic::Status>) {
     let Err(status) = body else {
-        panic!("BODY-1: {what}: {body:?} is taken for complete");
+        panic!("BODY-1: {what}: {body:?} was accepted as complete");
     };
     let error = ApiError::from_status(&status).expect(what);
     assert_eq!(error.code, ErrorCode::BadRequest, "{what}: {error}");
@@ -145,7 +145,7 @@ fn frame(kind: u8, flags: u8, stream: u8, payload: &[u8]) -> Vec<u8> {
     [&header[..], payload].concat()
 }
 
-/// An HTTP/2 connection whose first request has sent "half" of its body.
+/// Returns the bytes of an HTTP/2 connection whose first request has sent "half" of its body.
 fn half_an_upload(content_length: Option<&str>) -> Vec<u8> {
     // POST / over http: entries of HPACK's static table.
     let mut headers = vec![0x83, 0x84, 0x86];
@@ -167,7 +167,7 @@ async fn body_1_an_http_2_upload_that_breaks_off_is_not_taken_for_complete() {
     let reset = |code| frame(RST_STREAM, 0, 1, &[0, 0, 0, code]);
     for length in [None, Some("10")] {
         for action in [
-            // NO_ERROR, as proxies do whose own client is gone, and CANCEL.
+            // Reset with NO_ERROR, as proxies do when their client disconnects, and with CANCEL.
             ClientAction::Sends(reset(0)),
             ClientAction::Sends(reset(8)),
             ClientAction::Closes(Vec::new()),

@@ -1,4 +1,4 @@
-//! The body of an answer, which is written in pieces.
+//! A response body that is written in chunks.
 
 use super::capacity::{AnswerCapacity, AnswerKind};
 use super::client::{CLIENT, Client, Connection, OpenRequest, UnwrittenPieces};
@@ -15,16 +15,17 @@ use std::sync::atomic::Ordering;
 use std::task::{Context, Poll, ready};
 use tokio::time::Instant;
 
-/// Size of a piece over HTTP/2: one frame.
+/// Chunk size over HTTP/2, equal to one frame.
 pub(super) const PIECE_BYTES: usize = 16 << 10;
-/// Size of a piece over HTTP/1.1. Not larger, since a client that reads less than that within the limit is given up.
+/// Chunk size over HTTP/1.1. It is no larger because a client that reads less than one chunk within the time limit is
+/// disconnected.
 pub(super) const HTTP1_PIECE_BYTES: usize = 128 << 10;
 
-/// The capacity that a piece holds.
+/// The capacity held by a chunk.
 pub(super) enum PieceCapacity {
-    /// The piece is all of its answer.
+    /// The chunk is the entire response.
     Whole(AnswerCapacity),
-    /// The pieces of an answer share it, since each keeps the whole answer in memory.
+    /// All chunks of a response share the capacity, because each keeps the whole response in memory.
     Shared(Arc<AnswerCapacity>),
 }
 
@@ -44,10 +45,10 @@ impl PieceCapacity {
     }
 }
 
-/// A piece of an answer. hyper drops it once it is written or given up.
+/// A chunk of a response. hyper drops it once it is written or abandoned.
 pub(super) struct Piece {
     pub(super) bytes: Bytes,
-    /// Counts the pieces of a long answer over HTTP/2; `None`: the connection does.
+    /// The chunk counter of a long HTTP/2 response, or `None` if the connection's counter is used.
     pub(super) unwritten: Option<Arc<UnwrittenPieces>>,
     pub(super) capacity: PieceCapacity,
 }
@@ -75,10 +76,10 @@ impl Drop for Piece {
     }
 }
 
-/// The body of an answer, with its capacity until it is written.
+/// A response body that holds its capacity until it has been written.
 pub struct AnswerBody {
     pub(super) body: Body,
-    /// `None`: it takes no capacity.
+    /// The accounting state, or `None` if the body needs no capacity.
     pub(super) outgoing: Option<Outgoing>,
     _open_request: Option<OpenRequest>,
 }
@@ -90,26 +91,27 @@ pub(super) struct Outgoing {
     http1: bool,
     /// Set for a watch.
     backlog: Option<Arc<Backlog>>,
-    /// The pieces of a long answer over HTTP/2, once there is one.
+    /// The unwritten chunks of an HTTP/2 response, set once it turns out to be long.
     pub(super) unwritten: Option<Arc<UnwrittenPieces>>,
-    /// Capacity for a body of known length, until it gives its data.
+    /// Capacity reserved for a body of known length, held here until the body yields its data.
     pub(super) capacity: Option<AnswerCapacity>,
     pub(super) data_left: Option<Data>,
-    /// Bytes that hyper has got.
+    /// Number of bytes handed to hyper.
     pub(super) given_bytes: usize,
-    /// What follows them, once it is known: trailers or nothing.
+    /// The end of the body, once known: either trailers or nothing.
     pub(super) end: Option<Option<Frame<Bytes>>>,
 }
 
-/// Data of the body that is still to be cut into pieces, with its capacity.
+/// Body data that has yet to be split into chunks, with its capacity.
 pub(super) struct Data {
     pub(super) bytes: Bytes,
     pub(super) capacity: PieceCapacity,
 }
 
 impl AnswerBody {
-    /// A body that takes capacity. `None`: there is none for its known length. One of unknown length, as gRPC's, takes capacity as its data
-    /// comes, and can still report a lack of it at its end.
+    /// Wraps a body and charges it to the budget. Returns `None` if its length is known and does not fit. A body of
+    /// unknown length, as in gRPC, reserves capacity as its data arrives and can still report a failure in its
+    /// trailers.
     pub fn with_capacity(body: Body, budget: &Arc<ByteBudget>, kind: AnswerKind) -> Option<AnswerBody> {
         let exact = body.size_hint().exact();
         if exact == Some(0) {
@@ -144,7 +146,7 @@ impl AnswerBody {
         })
     }
 
-    /// The messages of a watch, which take the budget of watches.
+    /// Wraps the message stream of a watch and charges it to the watch budget.
     pub fn of_watch(body: Body, budget: &WatchBudget) -> Option<AnswerBody> {
         let mut answer = AnswerBody::with_capacity(body, &budget.bytes, AnswerKind::Read)?;
         if let Some(outgoing) = &mut answer.outgoing {
@@ -155,7 +157,7 @@ impl AnswerBody {
         Some(answer)
     }
 
-    /// A body so short that it takes no capacity.
+    /// Wraps a body that is too short to be charged to the budget.
     pub fn small(body: Body) -> AnswerBody {
         AnswerBody { body, outgoing: None, _open_request: None }
     }
@@ -184,8 +186,8 @@ impl Outgoing {
         Some(Bytes::from_owner(Piece { bytes, unwritten, capacity }))
     }
 
-    /// Counts a piece that hyper gets: for its stream, or for the connection. An answer of one piece, as most are, ends its stream with it,
-    /// and costs nothing more.
+    /// Counts a chunk handed to hyper against its stream or its connection. Most responses are a single chunk that ends
+    /// the stream, and need no counter of their own.
     pub(super) fn count_piece(&mut self) -> Option<Arc<UnwrittenPieces>> {
         if self.http1 {
             self.connection.unwritten.on_given();
@@ -205,7 +207,7 @@ impl Outgoing {
         Some(unwritten.clone())
     }
 
-    /// Takes data of the body; `false`: there is no capacity for it.
+    /// Buffers data from the body. Returns `false` if there is no capacity for it.
     pub(super) fn take_data(&mut self, data: Bytes) -> bool {
         if data.is_empty() {
             return true;
@@ -223,7 +225,8 @@ impl Outgoing {
         true
     }
 
-    /// Ready when the answer may end. A long one waits until all pieces are written: a stream that has not ended can be reset alone.
+    /// Polls whether the response may end. A long response waits until all chunks are written, because only an open
+    /// stream can be reset without closing the connection.
     pub(super) fn poll_end(&self, context: &Context<'_>) -> Poll<()> {
         match &self.unwritten {
             Some(unwritten) => unwritten.poll_all_written(context),
@@ -245,7 +248,7 @@ impl hyper::body::Body for AnswerBody {
             return Pin::new(&mut this.body).poll_frame(context);
         };
         if outgoing.given_bytes > 0 {
-            // hyper asks for more when it has passed on what it had.
+            // hyper polls again only after it has passed on the previous chunk.
             let _ = CLIENT.try_with(Client::on_passed_on);
         }
         loop {
@@ -294,10 +297,10 @@ impl hyper::body::Body for AnswerBody {
     }
 }
 
-/// The trailers of an answer over gRPC that was refused for want of capacity.
+/// Returns the trailers for a gRPC response that was rejected for lack of capacity.
 fn refusal_trailers() -> HeaderMap {
     let mut trailers = HeaderMap::new();
-    // It has no bytes that a header cannot carry.
+    // This cannot fail, because the status contains only bytes that are valid in a header.
     let _ = no_capacity().to_status().add_header(&mut trailers);
     trailers
 }

@@ -1,4 +1,4 @@
-//! The capacity of answers: of the byte budget, and of their connection's share.
+//! Reserves capacity for responses from the byte budget and from their connection's share of it.
 
 use super::body::PIECE_BYTES;
 use super::client::{CLIENT, Connection};
@@ -9,20 +9,21 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
-/// Number of connections that use up the budget if they do not read.
+/// Number of connections that together can exhaust the budget by not reading their responses.
 pub(super) const SHARES: usize = 4;
-/// How often a wait for capacity checks it. Notifications would mostly come for too little of it.
+/// Polling interval while waiting for capacity. Notifications would mostly fire for releases that are too small to
+/// help.
 pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// What an answer is about, which decides how much capacity there is for it.
+/// The kind of a response, which determines how much capacity it may use.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum AnswerKind {
-    /// Data that was read, which may be refused and read again. An answer of one piece may exceed the budget by half, so that large answers
-    /// that nobody reads do not keep it out.
+    /// The result of a read, which can safely be rejected and retried. Single-chunk responses may exceed the budget by
+    /// half, so that large unread responses do not starve them.
     Read,
-    /// The outcome of a write, which is never refused.
+    /// The outcome of a write, which is never rejected.
     Written,
-    /// Status. It may exceed the budget by as much again: it is needed most when that is used up.
+    /// A status response. It may use twice the budget, because status is needed most when the budget is exhausted.
     Status,
     /// The messages of a watch, which have [a budget of their own](super::WatchBudget).
     Watch,
@@ -47,17 +48,18 @@ impl AnswerKind {
     }
 }
 
-/// The capacity that an answer holds, until this is dropped.
+/// Capacity reserved for a response, released on drop.
 pub(crate) struct AnswerCapacity {
     pub(super) budget: Arc<ByteBudget>,
     pub(super) connection: Arc<Connection>,
     pub(super) bytes: usize,
-    /// Set for the message of a watch, which counts there and not for its connection's share.
+    /// Set for a watch message, which is charged to this backlog instead of its connection's share.
     pub(super) backlog: Option<Arc<Backlog>>,
 }
 
 impl AnswerCapacity {
-    /// `None`: all answers would take more than `max`, or those of the connection more than `share`, which holds one answer of any size.
+    /// Reserves capacity. Returns `None` if all responses together would exceed `max`, or the connection's responses
+    /// would exceed `share`. An unused share admits one response of any size.
     pub(super) fn take(
         budget: &Arc<ByteBudget>,
         connection: &Arc<Connection>,
@@ -78,7 +80,8 @@ impl AnswerCapacity {
         Some(AnswerCapacity { budget: budget.clone(), connection: connection.clone(), bytes, backlog: None })
     }
 
-    /// For the message of a watch. The watch has checked that there is room, but its encoding or other watches may have taken more since.
+    /// Reserves capacity for a watch message. The watch has already checked for capacity, but encoding or other watches
+    /// may have consumed more since then.
     pub(super) fn of_watch(
         budget: &Arc<ByteBudget>,
         connection: &Arc<Connection>,
@@ -108,7 +111,8 @@ impl Drop for AnswerCapacity {
     }
 }
 
-/// Waits until `deadline` for the capacity of an answer that is still to be read. The answer takes its own after that is dropped.
+/// Waits until `deadline` to reserve capacity for a read that has yet to run. The response makes its own reservation
+/// after this one is dropped.
 pub(crate) async fn wait_for_capacity(
     budget: &Arc<ByteBudget>,
     bytes: usize,

@@ -1,4 +1,4 @@
-//! The client of a task, and which pieces of its answers are not written yet.
+//! Tracks the client that a task serves, and the response chunks not yet written to it.
 
 use super::capacity::{AnswerCapacity, AnswerKind};
 use super::watches::Backlog;
@@ -13,7 +13,7 @@ use std::time::Duration;
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 
-/// While others of its connection make progress, a stream has this many times the limit.
+/// Factor by which a stream's time limit is extended while other streams on its connection make progress.
 pub(super) const LIMIT_FACTOR: u32 = 4;
 
 tokio::task_local! {
@@ -21,44 +21,46 @@ tokio::task_local! {
     pub(super) static CLIENT: Client;
 }
 
-/// The client of a task.
+/// The client that a task serves.
 pub(super) struct Client {
     pub(super) connection: Arc<Connection>,
-    /// `None`: the task serves the whole connection. If it makes answers, that is one of HTTP/1.1.
+    /// The HTTP/2 stream, or `None` if the task serves the whole connection. Such a task produces responses only over
+    /// HTTP/1.1.
     pub(super) stream: Option<Stream>,
 }
 
-/// What the answers of a connection share.
+/// State shared by all responses on a connection.
 #[derive(Default)]
 pub(super) struct Connection {
-    /// Over HTTP/2 only of short answers, whose streams have ended; but progress is that of all.
+    /// Unwritten chunks. Over HTTP/2 the count covers only short responses, whose streams have ended, but the progress
+    /// time covers all responses.
     pub(super) unwritten: UnwrittenPieces,
-    /// Bytes of the budget that they take.
+    /// Bytes of the budget reserved by this connection's responses.
     pub(super) taken_bytes: AtomicUsize,
-    /// Notified when only closing the connection frees the pieces of a stream.
+    /// Notified when a stream's chunks can be freed only by closing the connection.
     pub(super) must_close: Notify,
-    /// Has a receiver for each request without a complete answer.
+    /// Has one receiver for each request whose response is not complete.
     pub(super) requests: watch::Sender<()>,
 }
 
-/// Counts a request of the connection as open while this lives.
+/// A guard that counts a request as open on its connection.
 pub struct OpenRequest {
     _receiver: watch::Receiver<()>,
 }
 
 impl OpenRequest {
-    /// A request of this task's client; `None`: the task has none.
+    /// Registers an open request for this task's client. Returns `None` if the task serves no client.
     pub fn begin() -> Option<OpenRequest> {
         let receiver = CLIENT.try_with(|client| client.connection.requests.subscribe());
         Some(OpenRequest { _receiver: receiver.ok()? })
     }
 }
 
-/// A connection's answers, for whoever serves some of its requests without hyper.
+/// A handle to a connection's response accounting, for code that serves some of its requests without hyper.
 pub struct ClientAnswers(pub(super) Arc<Connection>);
 
 impl ClientAnswers {
-    /// Capacity for an answer of so many bytes; `None`: there is none, which is counted.
+    /// Reserves capacity for a response. If there is none, counts a rejection and returns `None`.
     pub(crate) fn take(&self, kind: AnswerKind, budget: &Arc<ByteBudget>, bytes: usize) -> Option<AnswerCapacity> {
         let capacity = kind.take_capacity(budget, &self.0, bytes);
         if capacity.is_none() {
@@ -73,28 +75,28 @@ impl ClientAnswers {
     }
 }
 
-/// The answer of an HTTP/2 stream, as its task sees it.
+/// The task-local response state of an HTTP/2 stream.
 #[derive(Default)]
 pub(super) struct Stream {
-    /// The pieces of a long answer.
+    /// The unwritten chunks of a long response.
     pub(super) unwritten: OnceCell<Arc<UnwrittenPieces>>,
-    /// hyper has the only piece of a short answer, and may not have passed it on.
+    /// Whether hyper holds the single chunk of a short response and may not have passed it on.
     pub(super) short: Cell<bool>,
-    /// Since when hyper holds that piece back: the window is shut.
+    /// The time since which a closed flow-control window has blocked that single chunk.
     pub(super) stuck_since: Cell<Option<Instant>>,
-    /// Set if it is a watch.
+    /// Set if the stream is a watch.
     pub(super) backlog: OnceCell<Arc<Backlog>>,
 }
 
-/// Pieces of answers that hyper has, and has not written to the socket yet.
+/// Response chunks that hyper holds but has not yet written to the socket.
 pub(super) struct UnwrittenPieces {
-    /// Negative for a moment if hyper drops a piece that it has not passed on.
+    /// Number of chunks. It is briefly negative if hyper drops a chunk that it has not passed on.
     pub(super) count: AtomicIsize,
-    /// When a piece was written last, or was the first to wait.
+    /// The last time a chunk was written, or was queued while no others were waiting.
     pub(super) last_progress: Mutex<Instant>,
-    /// The task that waits until all are written.
+    /// The task that waits for all chunks to be written.
     pub(super) waiter: AtomicWaker,
-    /// The stream was reset: pieces that are dropped now were not written.
+    /// Whether the stream was reset, in which case dropped chunks were not written.
     pub(super) given_up: AtomicBool,
 }
 
@@ -132,12 +134,12 @@ impl UnwrittenPieces {
         *self.last_progress.lock()
     }
 
-    /// Since when nothing was written; `None`: there is nothing to write.
+    /// Returns the time of the last progress, or `None` if there is nothing to write.
     pub(super) fn stalled_since(&self) -> Option<Instant> {
         (self.count.load(Ordering::Acquire) > 0).then(|| self.last_progress())
     }
 
-    /// The stream was reset. The connection has the whole limit to drop its pieces.
+    /// Marks the stream as reset. The connection then has the full time limit to drop its chunks.
     pub(super) fn give_up(&self) {
         self.given_up.store(true, Ordering::Release);
         self.set_progress(Instant::now());
@@ -152,26 +154,28 @@ impl UnwrittenPieces {
     }
 }
 
-/// When a stream is late. `stream` and `connection`: the last progress of both.
+/// Returns the time at which a stream times out, given the last progress of the stream and of its connection.
 pub(crate) fn late_at(stream: Instant, connection: Instant, limit: Duration) -> Instant {
     let in_turn = stream.max(connection) + limit;
     in_turn.min(stream + limit * LIMIT_FACTOR)
 }
 
 impl Client {
-    /// A stream of this connection.
+    /// Creates the state for a new stream on `connection`.
     pub(super) fn stream(connection: Arc<Connection>) -> Client {
         Client { connection, stream: Some(Stream::default()) }
     }
 
-    /// hyper gets the only piece of a short answer, which counts once it is passed on: until then a reset drops it.
+    /// Records that hyper received the single chunk of a short response. The chunk is counted only once it is passed
+    /// on, because until then a reset drops it.
     pub(super) fn on_short_answer(&self) {
         if let Some(stream) = &self.stream {
             stream.short.set(true);
         }
     }
 
-    /// hyper has passed on its pieces. That ends the stream of a short answer, whose piece then counts for the connection.
+    /// Records that hyper has passed on its chunks. This ends the stream of a short response, whose chunk then counts
+    /// against the connection.
     pub(super) fn on_passed_on(&self) {
         if let Some(stream) = &self.stream
             && stream.short.take()
@@ -181,33 +185,34 @@ impl Client {
         }
     }
 
-    /// Watches the pieces of a long answer, too.
+    /// Starts tracking the chunks of a long response.
     pub(super) fn watch(&self, unwritten: &Arc<UnwrittenPieces>) {
         if let Some(stream) = &self.stream {
-            // There is one answer on a stream.
+            // A stream carries only one response.
             let _ = stream.unwritten.set(unwritten.clone());
         }
     }
 
-    /// Notes that the stream is a watch, which is reset if it holds memory that other watches need.
+    /// Marks the stream as a watch, which is reset if it holds memory that other watches need.
     pub(super) fn serve_watch(&self, backlog: &Arc<Backlog>) {
         if let Some(stream) = &self.stream {
             stream.backlog.get_or_init(|| backlog.clone());
         }
     }
 
-    /// Whether the stream has to be reset for that reason. If not, the task is woken when it has.
+    /// Returns whether the stream must be reset to free memory for other watches. If not, the task is woken when that
+    /// changes.
     pub(super) fn is_evicted(&self, context: &Context<'_>) -> bool {
         let backlog = self.stream.as_ref().and_then(|stream| stream.backlog.get());
         backlog.is_some_and(|backlog| backlog.poll_evicted(context).is_ready())
     }
 
-    /// The pieces of a long answer; `None`: the stream has none.
+    /// Returns the unwritten chunks if the stream carries a long response.
     pub(super) fn long(&self) -> Option<Arc<UnwrittenPieces>> {
         self.stream.as_ref()?.unwritten.get().cloned()
     }
 
-    /// When the client will have read nothing for too long; `None`: nothing is there.
+    /// Returns the time at which the client times out unless it reads more, or `None` if it has nothing to read.
     pub(super) fn late_at(&self, limit: Duration) -> Option<Instant> {
         let all = &self.connection.unwritten;
         let Some(stream) = &self.stream else {

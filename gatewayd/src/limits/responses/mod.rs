@@ -1,11 +1,13 @@
-//! How much of answers a node holds at once, and how long it waits for clients that do not read them.
+//! Limits the memory that a node holds for responses, and how long it waits for clients that do not read them.
 //!
-//! An answer takes capacity of the byte budget until it is written to the socket. Its request's slot is released as soon as the answer is
-//! known, so that without this a few clients that do not read would take all memory. No connection takes more than its share.
+//! A response holds capacity from the byte budget until it is written to the socket. The request's admission slot is
+//! released as soon as the response is ready, so without this budget a few stalled clients could exhaust memory. Each
+//! connection is limited to a share of the budget.
 //!
-//! It is written in pieces, each of which shows that the client still reads. While HTTP/2's window is shut hyper polls no body, so that the
-//! task around it watches: a client that has read nothing of an answer for as long as a request may take loses the stream, or the
-//! connection if the stream has ended or stays in spite of a reset. Non-goals: what the kernel buffers; how fast a client reads.
+//! A response is written in chunks, and each written chunk shows that the client is still reading. hyper does not poll
+//! a body while the HTTP/2 window is closed, so the enclosing task acts as a watchdog. If a client reads nothing of a
+//! response for as long as a request may take, the stream is reset. If the stream has already ended or survives the
+//! reset, the connection is closed. Kernel buffers and the client's read rate are out of scope.
 
 mod body;
 mod capacity;
@@ -25,10 +27,10 @@ pub use watches::WatchBudget;
 
 use mareedb_api::{ApiError, ErrorCode};
 
-/// The error when there is no capacity for an answer.
+/// Returns the error for a response that does not fit in the budget.
 pub fn no_capacity() -> ApiError {
     ApiError::new(
         ErrorCode::Overloaded,
-        "the answers that clients have not read yet take as much memory as this node has for them, or those of this connection its share of that",
+        "responses that clients have not read yet have reached this node's memory limit, or this connection's share of it",
     )
 }

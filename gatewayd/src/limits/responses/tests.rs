@@ -19,21 +19,21 @@ use tokio::time::{Instant, timeout};
 
 const SOON: Duration = Duration::from_millis(20);
 const LATER: Duration = Duration::from_secs(60);
-/// Some pieces, the last of them a short one.
+/// Several full chunks and a short final one.
 const BYTES: usize = 3 * PIECE_BYTES + 100;
 
 fn body(bytes: usize) -> Body {
     Body::from(vec![7; bytes])
 }
 
-/// A body of unknown length that gives these.
+/// Returns a body of unknown length that yields pages of the given sizes.
 fn pages(pages: &[usize]) -> Body {
     let page = |bytes: &usize| Ok::<_, axum::Error>(Bytes::from(vec![7; *bytes]));
     let pages: Vec<_> = pages.iter().map(page).collect();
     Body::from_stream(futures::stream::iter(pages))
 }
 
-/// Capacity for just one such answer.
+/// Returns a budget that fits exactly one response of this size.
 fn budget_for(bytes: usize) -> Arc<ByteBudget> {
     ByteBudget::new(bytes + OVERHEAD_BYTES)
 }
@@ -47,20 +47,20 @@ async fn piece(answer: &mut AnswerBody) -> Bytes {
     frame.into_data().unwrap()
 }
 
-/// Runs what a stream of the connection does.
+/// Runs `work` as a stream on the watchdog's connection.
 async fn on_stream<F: Future>(watchdog: &Watchdog, work: F) -> F::Output {
     let client = Client::stream(watchdog.connection.clone());
     CLIENT.scope(client, work).await
 }
 
-/// Waits until no stream runs, and no answer holds capacity.
+/// Waits until no stream is running and no response holds capacity.
 async fn wait_until_ended(watchdog: &Watchdog) {
     while Arc::strong_count(&watchdog.connection) > 1 {
         tokio::task::yield_now().await;
     }
 }
 
-/// Another moment than this one.
+/// Spins until the clock has advanced past `moment`.
 fn after(moment: Instant) -> Instant {
     loop {
         let now = Instant::now();
@@ -83,7 +83,7 @@ async fn an_answer_takes_capacity_until_its_last_piece_is_written() {
     assert!(pieces.iter().all(|piece| piece.len() <= PIECE_BYTES));
     let whole: Vec<u8> = pieces.iter().flatten().copied().collect();
     assert_eq!(whole, vec![7; BYTES]);
-    // The end is only sent once all pieces are written.
+    // The end of the stream is sent only after all chunks are written.
     assert!(!first.is_end_stream());
     assert!(poll!(first.frame()).is_pending());
     pieces.truncate(1);
@@ -124,7 +124,7 @@ fn large_answers_that_nobody_reads_leave_capacity_for_small_ones() {
     const LARGE: usize = 256 << 10;
     let budget = ByteBudget::new(20 * LARGE);
     let with_capacity = |bytes, kind| AnswerBody::with_capacity(body(bytes), &budget, kind);
-    // Each answer is of another connection.
+    // Each response belongs to a different connection.
     let large = std::iter::from_fn(|| with_capacity(LARGE, AnswerKind::Read));
     let large: Vec<_> = large.take(100).collect();
     assert_eq!(large.len(), 19);
@@ -132,7 +132,7 @@ fn large_answers_that_nobody_reads_leave_capacity_for_small_ones() {
     let small = std::iter::from_fn(|| with_capacity(1, AnswerKind::Read));
     let small: Vec<_> = small.take(10_000).collect();
     assert!((500..10_000).contains(&small.len()), "{}", small.len());
-    // Status still has capacity.
+    // Status responses still fit.
     assert!(with_capacity(LARGE, AnswerKind::Status).is_some());
 }
 
@@ -153,7 +153,7 @@ fn a_connection_takes_no_more_than_its_share_but_for_one_answer() {
     share.pop();
     assert!(with_capacity(0, BYTES, AnswerKind::Read).is_some());
     share.clear();
-    // However large it is.
+    // A single response may exceed the share.
     assert!(with_capacity(0, 9 * (BYTES + OVERHEAD_BYTES), AnswerKind::Read).is_some());
 }
 
@@ -161,7 +161,7 @@ fn a_connection_takes_no_more_than_its_share_but_for_one_answer() {
 async fn an_answer_of_unknown_length_ends_with_an_error_without_capacity() {
     let three = || pages(&[BYTES, BYTES, BYTES]);
     let budget = budget_for(BYTES);
-    // A page that is written releases its capacity for the next one.
+    // Writing a page releases its capacity for the next one.
     let mut quick = AnswerBody::with_capacity(three(), &budget, AnswerKind::Read).unwrap();
     for _ in 0..3 * BYTES.div_ceil(PIECE_BYTES) {
         drop(piece(&mut quick).await);
@@ -173,11 +173,11 @@ async fn an_answer_of_unknown_length_ends_with_an_error_without_capacity() {
     for _ in 0..BYTES.div_ceil(PIECE_BYTES) {
         pieces.push(piece(&mut slow).await);
     }
-    // There is no capacity for the second page beside the first.
+    // The second page does not fit while the first is held.
     assert!(poll!(slow.frame()).is_pending());
     assert_eq!(budget.refusals(), 1);
     assert!(AnswerBody::with_capacity(body(BYTES), &budget, AnswerKind::Read).is_none());
-    assert_eq!(budget.refusals(), 2, "over REST, too");
+    assert_eq!(budget.refusals(), 2, "REST rejections are counted too");
     drop(pieces);
     let end = slow.frame().await.unwrap().unwrap();
     let trailers = end.into_trailers().unwrap();
@@ -199,7 +199,7 @@ async fn a_wait_for_capacity_ends_with_a_release_or_at_its_deadline() {
     assert!(poll!(waits.as_mut()).is_pending());
     drop(capacity);
     assert!(waits.await.is_some());
-    assert_eq!(budget.refusals(), 0, "it was not there yet");
+    assert_eq!(budget.refusals(), 0, "no response existed yet, so none was rejected");
 }
 
 #[tokio::test]
@@ -211,7 +211,7 @@ async fn a_connection_whose_answer_is_not_read_is_given_up() {
         pending::<()>().await;
     });
     assert_eq!(served.await, None);
-    // There is nothing to read.
+    // A client with nothing to read does not time out.
     let watchdog = Watchdog::new(Duration::ZERO);
     let mut waits = Box::pin(watchdog.serve(async {
         let mut answer = answer(BYTES);
@@ -228,7 +228,7 @@ async fn each_piece_that_is_written_gives_a_slow_client_the_whole_limit_again() 
     let before = pieces.stalled_since().unwrap();
     after(before);
     pieces.on_given();
-    assert_eq!(pieces.stalled_since(), Some(before), "only the client gains time");
+    assert_eq!(pieces.stalled_since(), Some(before), "only reading by the client extends the deadline");
     pieces.on_written();
     assert!(pieces.stalled_since().unwrap() > before);
     pieces.on_written();
@@ -244,7 +244,7 @@ async fn a_stream_is_not_late_while_its_connection_makes_progress() {
         let late = || CLIENT.with(|client| client.late_at(LATER)).unwrap();
         let before = late();
         after(Instant::now());
-        // Of another stream.
+        // Another stream makes progress.
         on_stream(&watchdog, async {
             let mut long = answer(BYTES);
             drop(piece(&mut long).await);
@@ -255,7 +255,7 @@ async fn a_stream_is_not_late_while_its_connection_makes_progress() {
     .await;
     assert!(later > before);
     assert_eq!(later, last_progress + LATER);
-    // But it does not wait for ever.
+    // The extension is bounded.
     let stream = Instant::now();
     let most = stream + LIMIT_FACTOR * LATER;
     assert_eq!(late_at(stream, stream + 2 * LATER, LATER), stream + 3 * LATER);
@@ -272,7 +272,7 @@ async fn a_short_answer_that_is_not_read_ends_the_connection_and_costs_its_strea
             let _ = give.send(piece(&mut short).await);
         });
         let piece = given.await.unwrap();
-        // The piece has the other one: the stream's task is at its end.
+        // The chunk holds the second reference, so the stream's task has finished.
         assert_eq!(Arc::strong_count(&watchdog.connection), 2);
         if limit == SOON {
             let connection = timeout(LATER, watchdog.serve(pending::<()>()));
@@ -314,7 +314,7 @@ async fn a_short_answer_behind_a_shut_window_is_given_up_alone() {
     assert!(ended.unwrap().is_err());
     wait_until_ended(&watchdog).await;
     assert_eq!(watchdog.connection.unwritten.stalled_since(), None);
-    assert_eq!(watchdog.connection.unwritten.last_progress(), before, "that was no progress");
+    assert_eq!(watchdog.connection.unwritten.last_progress(), before, "a reset does not count as progress");
 }
 
 #[tokio::test]

@@ -9,7 +9,7 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 use tokio::time::{Instant, Sleep, sleep, sleep_until};
 
-/// Polls until it is ready; `None`: the task's client has read nothing for too long.
+/// Polls until ready. Returns `None` if the task's client has read nothing for too long.
 pub(super) async fn poll_unless_late<T>(
     limit: Duration,
     mut poll: impl FnMut(&mut Context<'_>) -> Poll<T>,
@@ -17,7 +17,7 @@ pub(super) async fn poll_unless_late<T>(
     let mut timer = None;
     poll_fn(|context| match poll(context) {
         Poll::Ready(done) => Poll::Ready(Some(done)),
-        // After the poll, which may have given pieces to hyper.
+        // Check after polling, because the poll may have handed chunks to hyper.
         Poll::Pending => poll_late(limit, &mut timer, context).map(|()| None),
     })
     .await
@@ -38,38 +38,39 @@ pub(super) fn poll_late(limit: Duration, timer: &mut Option<Pin<Box<Sleep>>>, co
     Poll::Pending
 }
 
-/// Waits until a long answer is written; `None`: the client has read nothing for too long.
+/// Waits until a long response is written. Returns `None` if the client has read nothing for too long.
 pub(super) async fn all_written(unwritten: &UnwrittenPieces, limit: Duration) -> Option<()> {
     if unwritten.stalled_since().is_some() {
-        // Mostly that takes a moment, and no timer.
+        // One yield is usually enough and avoids creating a timer.
         tokio::task::yield_now().await;
     }
     poll_unless_late(limit, |context| unwritten.poll_all_written(context)).await
 }
 
-/// Watches whether the client of a connection reads its answers.
+/// Monitors whether a connection's client reads its responses.
 pub struct Watchdog {
     pub(super) connection: Arc<Connection>,
     pub(super) limit: Duration,
 }
 
 impl Watchdog {
-    /// A client may read nothing of an answer for as long as `limit`.
+    /// Creates a watchdog that lets a client stall on a response for at most `limit`.
     pub fn new(limit: Duration) -> Watchdog {
         Watchdog { connection: Arc::default(), limit }
     }
 
-    /// The executor of the connection's streams, if it is one of HTTP/2.
+    /// Returns the executor for the streams of an HTTP/2 connection.
     pub fn stream_executor(&self) -> StreamExecutor {
         StreamExecutor { connection: self.connection.clone(), limit: self.limit }
     }
 
-    /// The connection's answers.
+    /// Returns a handle to the connection's response accounting.
     pub fn answers(&self) -> ClientAnswers {
         ClientAnswers(self.connection.clone())
     }
 
-    /// Serves the connection. `None`: given up, since an answer is not read whose stream cannot be reset alone.
+    /// Serves the connection. Returns `None` if the client stalls on a response whose stream cannot be reset on its
+    /// own.
     pub async fn serve<F: Future>(&self, work: F) -> Option<F::Output> {
         let client = Client { connection: self.connection.clone(), stream: None };
         tokio::pin!(work);
@@ -77,12 +78,13 @@ impl Watchdog {
         CLIENT.scope(client, served).await
     }
 
-    /// Waits until only closing the connection frees a long answer that is not read: its stream has ended, or stays in spite of a reset.
+    /// Waits until an unread long response can be freed only by closing the connection, because its stream has ended or
+    /// has survived a reset.
     pub async fn unread_answer(&self) {
         self.connection.must_close.notified().await;
     }
 
-    /// Waits until the connection has had no open request for so long.
+    /// Waits until the connection has no open request, and again has none after `duration`.
     pub async fn idle_for(&self, long: Duration) {
         let requests = &self.connection.requests;
         loop {
@@ -117,8 +119,9 @@ where
                 ended.is_none().then(|| connection.unwritten.last_progress())
             };
             if let Some(last_progress) = given_up {
-                // Dropped before its end, by which hyper resets it. Pieces that went with it are no progress.
-                tracing::debug!("a stream is reset whose client does not read");
+                // Dropping the unfinished stream makes hyper reset it. The chunks dropped with it do not count as
+                // progress.
+                tracing::debug!("resetting a stream whose client is not reading");
                 connection.unwritten.set_progress(last_progress);
             }
             let long = CLIENT.with(|client| {
@@ -127,7 +130,7 @@ where
             });
             let Some(unwritten) = long else { return };
             if given_up.is_some() {
-                // The reset waits, too: while the client reads nothing at all, the pieces stay.
+                // The reset is queued too, so the chunks stay in memory while the client reads nothing at all.
                 unwritten.give_up();
             }
             if all_written(&unwritten, limit).await.is_none() {

@@ -1,8 +1,8 @@
-//! The memory of watch messages that clients have not read yet (WATCH-8).
+//! Limits the memory held by watch messages that clients have not read yet (WATCH-8).
 //!
-//! Watches have a budget of their own, so they never take memory from responses to requests. A watch makes its next message only when most
-//! of the previous ones are written. When a watch finds no memory for a message, the watches whose clients have stopped reading are ended;
-//! those clients resume from their last event.
+//! Watches have their own budget, so they never compete with other responses. A watch produces its next message only
+//! when most of the previous ones are written. If there is no memory for a message, watches whose clients have stopped
+//! reading are evicted. Those clients resume from their last event.
 
 use super::client::Connection;
 use crate::limits::byte_budget::{ByteBudget, OVERHEAD_BYTES};
@@ -14,18 +14,19 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// A watch with this many unwritten bytes waits before it makes another message.
+/// A watch with this many unwritten bytes waits before producing another message.
 const BACKLOG_BYTES_MAX: usize = 32 << 10;
-/// While memory is short, a client that has read nothing for this long loses its watch.
+/// Under memory pressure, a watch is evicted if its client has read nothing for this long.
 pub(super) const STALL_LIMIT: Duration = Duration::from_secs(1);
-/// Sixths of the budget that messages up to a size may fill. Large ones leave room for smaller ones.
+/// Pairs of a maximum message size and the sixths of the budget that such messages may fill. Large messages leave
+/// capacity for smaller ones.
 const SHARES: [(usize, usize); 3] = [(16 << 10, 6), (128 << 10, 5), (usize::MAX, 4)];
 
 struct Unwritten {
     bytes: usize,
-    /// When a part was last written, or the first one began to wait.
+    /// The last time a chunk was written or the backlog became non-empty.
     progress_at: Instant,
-    /// Whether the watch was told to end.
+    /// Whether the watch has been evicted.
     is_evicted: bool,
 }
 
@@ -33,7 +34,7 @@ struct Unwritten {
 pub(super) struct Backlog {
     unwritten: Mutex<Unwritten>,
     connection: Arc<Connection>,
-    /// Whether it is a stream of HTTP/2, which can be reset without its connection.
+    /// Whether the watch is an HTTP/2 stream, which can be reset without closing its connection.
     is_stream: bool,
     must_reset: AtomicBool,
     /// The task that serves the watch.
@@ -62,19 +63,20 @@ impl Backlog {
         }
     }
 
-    /// Ready when the watch may make another message.
+    /// Polls whether the watch may produce another message.
     pub(super) fn poll_room(&self, context: &Context<'_>) -> Poll<()> {
         self.task.register(context.waker());
         if self.unwritten.lock().bytes < BACKLOG_BYTES_MAX { Poll::Ready(()) } else { Poll::Pending }
     }
 
-    /// Ready, once, when the watch's stream has to be reset.
+    /// Polls whether the watch's stream must be reset. Returns `Ready` only once.
     pub(super) fn poll_evicted(&self, context: &Context<'_>) -> Poll<()> {
         self.task.register(context.waker());
         if self.must_reset.swap(false, Ordering::AcqRel) { Poll::Ready(()) } else { Poll::Pending }
     }
 
-    /// Resets the stream of a client that does not read. If that has freed nothing, or there is no stream, closes the connection.
+    /// Resets the stream of a stalled client. Closes the connection instead if an earlier reset freed nothing or there
+    /// is no stream.
     fn evict_if_stalled(&self, now: Instant) {
         let mut unwritten = self.unwritten.lock();
         if unwritten.bytes == 0 || now < unwritten.progress_at + STALL_LIMIT {
@@ -90,7 +92,7 @@ impl Backlog {
     }
 }
 
-/// The budget of all watches of a node.
+/// The byte budget shared by all watches on a node.
 pub struct WatchBudget {
     pub(super) bytes: Arc<ByteBudget>,
     backlogs: Mutex<Vec<Weak<Backlog>>>,
@@ -98,7 +100,7 @@ pub struct WatchBudget {
 }
 
 impl WatchBudget {
-    /// A budget of `max` bytes.
+    /// Creates a budget of `max` bytes.
     pub fn new(max: usize) -> WatchBudget {
         WatchBudget { bytes: ByteBudget::new(max), backlogs: Mutex::default(), next_eviction: Instant::now().into() }
     }
@@ -117,10 +119,10 @@ impl WatchBudget {
         backlog
     }
 
-    /// Whether there is memory for a message with this many bytes of keys and values. If there is not, stalled watches are ended.
+    /// Returns whether a message with `bytes` of keys and values fits, and evicts stalled watches if it does not.
     pub(crate) fn has_room(&self, bytes: usize) -> bool {
         let sixths = SHARES.iter().find(|(size, _)| bytes <= *size).map_or(0, |(_, sixths)| *sixths);
-        // As JSON it may be twice as long.
+        // JSON encoding may double the size.
         let needed = bytes.saturating_mul(2).saturating_add(OVERHEAD_BYTES);
         if self.bytes.take(needed, self.bytes.max() / 6 * sixths) {
             self.bytes.release(needed);

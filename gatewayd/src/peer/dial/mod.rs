@@ -1,4 +1,4 @@
-//! Keeps one stream to one target for one purpose.
+//! Maintains one outbound stream for a given target and purpose.
 
 use super::clock::{ASK_INTERVAL, CLOCK_CALL, Clock};
 use super::frame::{Call, Codec, Frame, MAGIC, Purpose, Reply};
@@ -23,28 +23,28 @@ use tokio::sync::mpsc::UnboundedReceiver;
 use tokio::time::{sleep, timeout};
 use tokio_util::codec::Framed;
 
-/// A connection that is not made by then is given up.
+/// Timeout for establishing a connection.
 const CONNECT_LIMIT: Duration = Duration::from_millis(1_000);
-/// So is one whose hello is not answered by then.
+/// Timeout for the response to a hello.
 const HELLO_LIMIT: Duration = Duration::from_millis(1_000);
-/// Unacknowledged bytes end a connection after this time: the host is dead.
+/// If sent data stays unacknowledged for this long, the host is presumed dead and the connection is closed.
 const UNACKNOWLEDGED_MS: u32 = 1_500;
 const BACKOFF_MIN: Duration = Duration::from_millis(5);
 const BACKOFF_MAX: Duration = Duration::from_millis(200);
-/// Frames written before the socket is flushed.
+/// Maximum number of frames written between flushes of the socket.
 const BATCH: usize = 64;
-/// Most unsent bytes in the kernel, so that what was written last soon leaves.
+/// Maximum number of unsent bytes in the kernel, so that newly written data is sent promptly.
 const UNSENT_BYTES_MAX: u32 = 128 << 10;
-/// A longer command is sent by itself, before the clock that goes with it.
+/// A larger command is sent in its own frame, ahead of its timestamp.
 const LARGE_BYTES: usize = 16 << 10;
 
 type Sink = SplitSink<Framed<Socket, Codec>, Frame>;
 
-/// A stream after the hellos.
+/// A stream on which hellos have been exchanged.
 struct Connected {
     stream: Framed<Socket, Codec>,
     hello: PeerHello,
-    /// `None`: it has no TLS.
+    /// The peer's certificate, or `None` for a plaintext stream.
     certificate: Option<Certificate>,
 }
 
@@ -57,11 +57,11 @@ pub(super) struct Dial {
     pub(super) clock: Mutex<Clock>,
 }
 
-/// Reports the end of the stream to consensusd, also when the task is aborted.
+/// Reports to consensusd that the stream is down, even if the task is aborted.
 struct UpGuard<'a>(&'a Dial);
 impl Drop for UpGuard<'_> {
     fn drop(&mut self) {
-        // Dropping the table fails the open calls.
+        // Dropping the table fails the pending calls.
         self.0.queue.live.lock().take();
         self.0.report_down(DownReason::Closed);
     }
@@ -75,7 +75,7 @@ impl Dial {
         }
     }
 
-    /// Dials, again whenever the stream ends.
+    /// Dials the target, and redials whenever the stream closes.
     pub(super) async fn run(self, mut waiting: UnboundedReceiver<Frame>) {
         let mut backoff = BACKOFF_MIN;
         let mut reported = None;
@@ -85,7 +85,7 @@ impl Dial {
                 Ok(Connected { stream, hello, certificate }) => {
                     backoff = BACKOFF_MIN;
                     reported = None;
-                    // Frames of the last stream are lost with it.
+                    // Discard the frames queued for the previous stream.
                     while waiting.try_recv().is_ok() {}
                     self.queue.bytes.store(0, Ordering::Relaxed);
                     *self.queue.down.lock() = None;
@@ -105,21 +105,22 @@ impl Dial {
                         () = self.peers.tls.outdated(renewals, certificate.as_ref()) => Ok(()),
                     };
                     if let Err(error) = ended {
-                        tracing::debug!(addr = self.addr, purpose = ?self.purpose, %error, "stream ended");
+                        tracing::debug!(addr = self.addr, purpose = ?self.purpose, %error, "peer stream closed");
                     }
                     drop(guard);
                 }
                 Err(error) => {
                     let why = down_reason(&error);
                     *self.queue.down.lock() = Some(why);
-                    // A restarted consensusd has no report yet.
+                    // Include the run count so that a restarted consensusd gets a new report.
                     let now = (why, self.peers.consensus_runs.load(Ordering::Relaxed));
                     let is_repeated = reported == Some(now);
                     if !is_repeated {
                         reported = Some(now);
-                        tracing::debug!(addr = self.addr, purpose = ?self.purpose, %error, "not connected");
+                        tracing::debug!(addr = self.addr, purpose = ?self.purpose, %error, "failed to connect to peer");
                     }
-                    // A refused connection is reported each time: late frames of the dead node cancel this evidence for a fast election.
+                    // Report every refused connection. It is evidence for a fast election, and delayed frames from the
+                    // dead node can cancel that evidence.
                     let evidence = why == DownReason::Refused && self.purpose == Purpose::Peer;
                     if !is_repeated || evidence {
                         self.report_down(why);
@@ -131,11 +132,12 @@ impl Dial {
         }
     }
 
-    /// Connects with TLS if this node has any. Without, if that may be and the other node has none, or a certificate does not hold.
+    /// Connects with TLS if this node has it configured. If plaintext is allowed, falls back to it when the peer has no
+    /// TLS or a certificate is invalid.
     async fn connect(&self) -> io::Result<Connected> {
         let tls = &self.peers.tls;
         let mut connected = match (tls.node(), tls.why_not_plain()) {
-            (None, Some(why)) => Err(io::Error::other(format!("{TLS}{why}, and tls.mode is off here"))),
+            (None, Some(why)) => Err(io::Error::other(format!("{TLS}{why}, but tls.mode is off on this node"))),
             (node, _) => self.connect_by(node.is_some()).await,
         };
         let mut problem = connected.as_ref().err().and_then(tls_problem);
@@ -146,16 +148,16 @@ impl Dial {
         }
         let mut known = self.queue.tls_problem.lock();
         if let Some(why) = problem.as_ref().filter(|_| problem != *known && self.purpose == Purpose::Peer) {
-            tracing::warn!(addr = self.addr, "TLS with that node fails: {why}");
+            tracing::warn!(addr = self.addr, "TLS connection to peer failed: {why}");
         }
         *known = problem;
         connected
     }
 
-    /// Connects and exchanges hellos; asks for the peer's clock, if its release has one.
+    /// Connects, exchanges hellos, and requests the peer's clock if its release supports that.
     async fn connect_by(&self, has_tls: bool) -> io::Result<Connected> {
         let late = |_| io::Error::from(io::ErrorKind::TimedOut);
-        let mine = self.peers.hello(self.node).ok_or_else(|| io::Error::other("no identity yet"))?;
+        let mine = self.peers.hello(self.node).ok_or_else(|| io::Error::other("this node's identity is not known yet"))?;
         let stream = timeout(CONNECT_LIMIT, TcpStream::connect(&self.addr)).await.map_err(late)??;
         stream.set_nodelay(true)?;
         nix::sys::socket::setsockopt(&stream, nix::sys::socket::sockopt::TcpUserTimeout, &UNACKNOWLEDGED_MS)?;
@@ -164,13 +166,14 @@ impl Dial {
         }
         let (stream, certificate): (Socket, _) = if has_tls {
             let connected = timeout(CONNECT_LIMIT, self.peers.tls.connect(stream)).await.map_err(late)?;
-            // A node without TLS takes a handshake for a client's, and closes it if it has enough of those.
+            // A node without TLS treats the handshake as a client connection, and closes it if it is at its connection
+            // limit.
             let may_be_full = |error: &io::Error| {
                 matches!(error.kind(), io::ErrorKind::UnexpectedEof | io::ErrorKind::ConnectionReset)
                     && self.peers.tls.why_not_plain().is_none()
             };
             let (stream, certificate) = connected.map_err(|error| match may_be_full(&error) {
-                true => io::Error::other(format!("{TLS}it has closed the connection")),
+                true => io::Error::other(format!("{TLS}the peer closed the connection")),
                 false => error,
             })?;
             (stream, Some(certificate))
@@ -179,7 +182,8 @@ impl Dial {
         };
         let me = mine.identity.clone();
         let mut framed = Framed::new(stream, Codec::HELLOS);
-        // In one write with the hello: a second one would meet the reset of a node that refuses the certificate, and hide why.
+        // Send the magic and the hello in one write. If the peer rejects the certificate, a second write would hit its
+        // reset and hide the reason.
         framed.write_buffer_mut().extend_from_slice(MAGIC);
         framed.send(Frame::Open(Box::new((self.purpose, mine)))).await?;
         let answer = timeout(HELLO_LIMIT, framed.next()).await.map_err(late)?;
@@ -188,17 +192,17 @@ impl Dial {
                 None => *hello,
                 Some(why) => return Err(io::Error::new(io::ErrorKind::PermissionDenied, why)),
             },
-            // SEC-4: who believes that serves no more, for good.
+            // SEC-4: a node that trusts this rejection stops serving permanently.
             Some(Ok(Frame::Reject(why)))
                 if why.starts_with(RECOVERED)
                     && certificate.as_ref().is_some_and(|it| !self.peers.is_of_member(it)) =>
             {
-                return Err(io::Error::other("a node that is no member tells of a recovery"));
+                return Err(io::Error::other("ignoring a recovery reported by a node that is not a member"));
             }
             Some(Ok(Frame::Reject(why))) => {
                 return Err(io::Error::new(io::ErrorKind::PermissionDenied, why));
             }
-            Some(Ok(_)) => return Err(io::Error::other("the hello was not answered with one")),
+            Some(Ok(_)) => return Err(io::Error::other("the peer did not respond with a hello")),
             Some(Err(error)) => return Err(error),
             None => return Err(io::ErrorKind::ConnectionReset.into()),
         };
@@ -206,10 +210,10 @@ impl Dial {
         {
             return Err(io::Error::other(format!("{TLS}{why}")));
         }
-        // BFT-14: only calls have replies, and in BFT mode there are none.
+        // BFT-14: only calls have replies, and BFT mode makes no calls.
         *framed.codec_mut() = if self.purpose == Purpose::Client { Codec::default() } else { Codec::NOTHING };
         if !self.has_clock(&hello) {
-            // The node may be back at an older release.
+            // The peer may have been rolled back to an older release.
             *self.clock.lock() = Clock::default();
             return Ok(Connected { stream: framed, hello, certificate });
         }
@@ -220,7 +224,7 @@ impl Dial {
             Some(Frame::Reply(CLOCK_CALL, reply)) if self.on_clock_reply(&reply) => {
                 Ok(Connected { stream: framed, hello, certificate })
             }
-            _ => Err(io::Error::other("the peer does not answer with its clock")),
+            _ => Err(io::Error::other("the peer did not respond to the clock request")),
         }
     }
 
@@ -228,15 +232,15 @@ impl Dial {
         self.purpose == Purpose::Client && hello.has_release(0, 2)
     }
 
-    /// Takes a reply with the peer's clock; `false`: it is another one.
+    /// Handles a clock reply. Returns `false` for any other reply.
     fn on_clock_reply(&self, reply: &Reply) -> bool {
         let pauses = &self.peers.pauses;
         let missed_pause = self.clock.lock().on_reply(reply, pauses.last_end_us());
         missed_pause.inspect(|missed_pause| pauses.on_missed_pause(*missed_pause)).is_some()
     }
 
-    /// Writes a frame. A command goes with the peer's own clock, by which that notices if it comes late (ONCE-2). The clock goes last,
-    /// since a large command takes as long as the link needs (LIVE-6).
+    /// Writes a frame. A command is stamped with the peer's own clock, so the peer can detect that it arrived late
+    /// (ONCE-2). The timestamp is sent last, because a large command may take arbitrarily long on a slow link (LIVE-6).
     async fn write(&self, sink: &mut Sink, frame: Frame, connected_at: ConnectedAt) -> io::Result<()> {
         let (number, ms, call) = match frame {
             Frame::Call(number, ms, call) if number != CLOCK_CALL => (number, ms, call),
@@ -258,9 +262,9 @@ impl Dial {
                 }
             }
             let clock_us = self.clock.lock().now().unwrap_or_default();
-            // After the clock, which a pause between the two makes old.
+            // Check after reading the clock, so that a pause that this check misses makes the timestamp stale.
             if self.peers.pauses.permit(connected_at).is_none() {
-                return Err(io::Error::other("this node has stood still"));
+                return Err(io::Error::other("this node was paused"));
             }
             call = Call::ProposeSoon { group, command, clock_us_min: clock_us };
         }
@@ -281,7 +285,7 @@ impl Dial {
         let write = async {
             let mut batch = Vec::with_capacity(BATCH);
             while waiting.recv_many(&mut batch, BATCH).await > 0 {
-                // ONCE-2: calls that waited during a pause are lost with their stream.
+                // ONCE-2: calls that were queued during a pause are discarded with their stream.
                 if self.purpose == Purpose::Client && pauses.permit(connected_at).is_none() {
                     break;
                 }
@@ -314,7 +318,7 @@ impl Dial {
                 sleep(ASK_INTERVAL).await;
                 let ask = self.clock.lock().ask_again();
                 if let Some(ask) = ask {
-                    // The next one only follows the reply.
+                    // Bypass the queue limit, because no further clock request is sent until this one has a reply.
                     self.queue.push_anyway(ask);
                 }
             }

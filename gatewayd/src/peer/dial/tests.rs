@@ -29,7 +29,7 @@ fn me() -> NodeIdentity {
     }
 }
 
-/// Peers, with the test as consensusd on the peer lane.
+/// A `Peers` instance for which the test acts as consensusd on the peer channel.
 struct Fixture {
     peers: Arc<Peers>,
     outbox: Arc<Outbox>,
@@ -85,7 +85,7 @@ impl Drop for Fixture {
 #[tokio::test]
 async fn a_refused_connection_is_reported_at_each_attempt() {
     let mut fixture = Fixture::new();
-    // Nobody listens on a port that was free a moment ago.
+    // Nothing listens on a port that was just released.
     let port = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let addr = port.local_addr().unwrap().to_string();
     drop(port);
@@ -109,7 +109,7 @@ async fn a_restarted_consensusd_gets_the_reasons_why_streams_are_down() {
             let mut framed = Framed::new(stream, Codec::default());
             let hello = framed.next().await;
             assert!(matches!(hello, Some(Ok(Frame::Open(_)))), "{hello:?}");
-            // The dialling task may have ended.
+            // The dialling task may have been aborted.
             let _ = framed.send(Frame::Reject("another cluster".into())).await;
         }
     });
@@ -123,11 +123,11 @@ async fn a_restarted_consensusd_gets_the_reasons_why_streams_are_down() {
     turns_away.abort();
 }
 
-/// A leader behind a link that needs this time for 64 KiB.
+/// A fake leader behind a link that takes `delay` to carry 64 KiB.
 struct Leader {
     port: TcpListener,
     time: Duration,
-    /// How often it was asked for its clock.
+    /// Number of clock requests received.
     asked: watch::Sender<u32>,
 }
 
@@ -160,7 +160,7 @@ impl Leader {
         }
     }
 
-    /// The next answer; `None`: the stream has ended.
+    /// Returns the next response, or `None` once the stream has closed.
     async fn answer(&self, stream: &mut TcpStream, bytes: &mut BytesMut) -> Option<Frame> {
         let mut part = vec![0; 64 << 10];
         loop {
@@ -195,7 +195,7 @@ impl Leader {
     }
 }
 
-/// As the main loop does.
+/// Checks for pauses periodically, as the main loop does.
 async fn check_pauses(pauses: &Pauses) {
     loop {
         pauses.check();
@@ -203,7 +203,7 @@ async fn check_pauses(pauses: &Pauses) {
     }
 }
 
-/// Each command takes longer to send than it may be old, and one waits for the other.
+/// Each command takes longer to send than the maximum command age, and one is queued behind the other.
 #[tokio::test]
 async fn live_6_large_commands_pass_a_narrow_link() {
     let fixture = Fixture::new();
@@ -227,8 +227,8 @@ async fn live_6_large_commands_pass_a_narrow_link() {
     };
     tokio::select! {
         _ = async { tokio::join!(put(), put()) } => {}
-        () = leader.serve() => unreachable!("it serves for ever"),
-        () = check_pauses(&fixture.peers.pauses) => unreachable!("it is awake for ever"),
+        () = leader.serve() => unreachable!("the leader serves forever"),
+        () = check_pauses(&fixture.peers.pauses) => unreachable!("the pause check runs forever"),
     }
 }
 
@@ -247,9 +247,9 @@ async fn the_clock_is_asked_for_however_much_waits_for_the_stream() {
         asked.wait_for(|asked| *asked == 4).await.unwrap();
     };
     tokio::select! {
-        result = timeout(Duration::from_secs(20), full) => result.expect("it is asked for"),
-        () = leader.serve() => unreachable!("it serves for ever"),
-        () = check_pauses(&fixture.peers.pauses) => unreachable!("it is awake for ever"),
+        result = timeout(Duration::from_secs(20), full) => result.expect("the clock is still polled"),
+        () = leader.serve() => unreachable!("the leader serves forever"),
+        () = check_pauses(&fixture.peers.pauses) => unreachable!("the pause check runs forever"),
     }
 }
 
@@ -265,13 +265,13 @@ async fn of_too_many_targets_the_first_are_dialled_and_only_while_they_are_targe
         let dialled = inner.dialled.values().flat_map(BTreeMap::values);
         dialled.map(|dialled| dialled.task.clone()).collect()
     };
-    // Addresses of this machine where nobody listens.
+    // Loopback addresses on which nothing listens.
     let target = |n: usize| Target { addr: format!("127.1.{}.{}:1", n / 250, n % 250 + 1), node: None, member: None };
     let targets: Vec<Target> = (0..1_000).map(target).collect();
     peers.set_targets(&me(), &targets);
     let all = tasks();
     assert_eq!(all.len(), 3 * TARGETS_MAX);
-    // Some of the tasks begin.
+    // Let some of the tasks start.
     tokio::task::yield_now().await;
     peers.set_targets(&me(), &targets[..1]);
     assert_eq!(tasks().len(), 3);

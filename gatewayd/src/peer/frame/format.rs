@@ -1,4 +1,5 @@
-//! Pins the bytes of the frames between nodes. Those that name no release are written and read by every version since 5eb6252.
+//! Pins the encoding of frames between nodes. Frames not marked with a release are written and read by every version
+//! since 5eb6252.
 
 use super::*;
 use mareedb_ipc::testing::hex;

@@ -17,26 +17,26 @@ use serde::{Deserialize, Serialize};
 use std::io;
 use tokio_util::codec::{Decoder, Encoder};
 
-/// The first bytes of a connection that is a peer stream.
+/// The prefix that identifies a connection as a peer stream.
 pub const MAGIC: &[u8; 8] = b"MAREEDB1";
-/// Longest frame, in bytes: kind and payload.
+/// Maximum frame size in bytes, counting the kind and the payload.
 pub const FRAME_BYTES_MAX: usize = 8 << 20;
-// The largest request that a configuration allows is forwarded in one.
+// The largest request that any configuration allows must be forwarded in a single frame.
 const _: () = assert!(
     bounds::REQUEST_BYTES_MAX as u64 + MESSAGE_EXTRA_BYTES <= FRAME_BYTES_MAX as u64,
-    "a forwarded request fits a frame"
+    "a forwarded request must fit in a frame"
 );
 const HEAD_BYTES: usize = 5;
-/// Most bytes of the items in a reply: the largest one, which a request has brought, fits.
+/// Maximum total size of the items in a reply. The largest item that a request can write fits.
 const ITEMS_BYTES_MAX: usize = bounds::REQUEST_BYTES_MAX + ITEM_EXTRA_BYTES;
-/// What an item takes beside its key and value, at most.
+/// Maximum overhead of an item in addition to its key and value.
 const ITEM_EXTRA_BYTES: usize = 64;
-const _: () = assert!(ITEMS_BYTES_MAX + 1024 <= FRAME_BYTES_MAX, "items, and what is around them, fit a frame");
+const _: () = assert!(ITEMS_BYTES_MAX + 1024 <= FRAME_BYTES_MAX, "the items of a reply and their envelope must fit in a frame");
 
-/// What a stream is for. Sent between nodes.
+/// The purpose of a stream. This type is sent between nodes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Purpose {
-    /// Frames of consensusd but snapshots and appends.
+    /// All consensusd frames except snapshots and appends.
     Peer,
     /// Snapshots and appends.
     Bulk,
@@ -45,7 +45,7 @@ pub enum Purpose {
 }
 
 impl Purpose {
-    /// Which of consensusd's frames the stream carries; `None`: only calls.
+    /// Returns the class of consensusd frames that the stream carries, or `None` if it carries only calls.
     pub fn way(self) -> Option<Way> {
         match self {
             Purpose::Peer => Some(Way::Peer),
@@ -66,26 +66,26 @@ impl From<Way> for Purpose {
 /// A frame of the peer stream.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Frame {
-    /// The dialling node's hello, first.
+    /// The dialling node's hello, which is the first frame.
     Open(Box<(Purpose, PeerHello)>),
-    /// The other node's hello, as a consent.
+    /// The receiving node's hello, which accepts the stream.
     Accept(Box<PeerHello>),
-    /// Why the other node rejects the stream.
+    /// The receiving node's reason for rejecting the stream.
     Reject(String),
-    /// A frame of consensusd, as it is.
+    /// An opaque consensusd frame.
     Peer(Bytes),
-    /// A forwarded call: its number, how many milliseconds it may take, what is asked.
+    /// A forwarded call: its number, its timeout in milliseconds, and the request.
     Call(u64, u32, Box<Call>),
-    /// The reply to a call, by its number.
+    /// The reply to the call with this number.
     Reply(u64, Box<Reply>),
 }
 
-/// A call to another gateway. Sent between nodes: variants are only added at the end.
+/// A call to another gateway. This type is sent between nodes, so add variants only at the end.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Call {
     /// Propose a command.
     Propose {
-        /// The group whose log it is for.
+        /// The group in which to propose the command.
         group: GroupId,
         /// The encoded command.
         #[serde(with = "mareedb_ipc::wire::large")]
@@ -93,79 +93,80 @@ pub enum Call {
     },
     /// Read linearizably.
     Read(ReadRequest),
-    /// Hand over all leadership.
+    /// Transfer leadership of all groups.
     Transfer {
-        /// Id of the new leader; `None`: the other node chooses it.
+        /// The id of the new leader, or `None` to let the receiver choose.
         to: Option<u64>,
     },
-    /// Ask for the other node's clock. Since release 0.2.
+    /// Request the receiver's clock. Since release 0.2.
     Clock,
-    /// Propose a command, unless it comes late. Since release 0.2.
+    /// Propose a command unless it arrives too late. Since release 0.2.
     ProposeSoon {
-        /// The group whose log it is for.
+        /// The group in which to propose the command.
         group: GroupId,
-        /// The encoded command. Empty: the one that came before, as [`Call::Command`].
+        /// The encoded command, or empty if it was sent ahead as [`Call::Command`].
         #[serde(with = "mareedb_ipc::wire::large")]
         command: Bytes,
-        /// The least that the receiver's clock shows, in microseconds.
+        /// A lower bound of the receiver's clock, in microseconds.
         clock_us_min: u64,
     },
-    /// The encoded command of the next [`Call::ProposeSoon`], if it is large, so that its time does not count. Since release 0.2.
+    /// A large encoded command for the next [`Call::ProposeSoon`], sent ahead so that its transfer time does not count
+    /// towards its age. Since release 0.2.
     Command(#[serde(with = "mareedb_ipc::wire::large")] Bytes),
-    /// Change the members. Since release 0.2.
+    /// Change the cluster membership. Since release 0.2.
     Members(MembersRequest),
-    /// Drain the other node, or take that back. Since release 0.2.
+    /// Drain the receiver, or cancel its drain. Since release 0.2.
     Drain(bool),
-    /// Ask for a read index. Since release 0.2.
+    /// Request a read index. Since release 0.2.
     ReadIndex {
-        /// The group, which the other node leads.
+        /// A group that the receiver leads.
         group: GroupId,
     },
-    /// Ask the other node's replica. Since level 4.
+    /// Run a local query on the receiver's replica. Since format level 4.
     Inquire {
-        /// The question.
+        /// The query.
         inquiry: Box<Inquiry>,
         /// Whether to wait for a change, if there is none yet.
         waits: bool,
     },
-    /// Ask the other node about a chain. Since level 4.
+    /// Make a call on one of the receiver's chains. Since format level 4.
     Chain {
-        /// The group, of which the other node has a replica.
+        /// A group of which the receiver has a replica.
         group: GroupId,
-        /// What is asked.
+        /// The request.
         call: ChainCall,
     },
-    /// Ask how the other node sees the chains of these groups. Since level 4.
+    /// Request the receiver's view of the chains of these groups. Since format level 4.
     Chains(Vec<GroupId>),
 }
 
-/// The reply to a [`Call`]. Sent between nodes: variants are only added at the end.
+/// The reply to a [`Call`]. This type is sent between nodes, so add variants only at the end.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Reply {
-    /// Of a proposal: the encoded outcome.
+    /// The encoded outcome of a proposal.
     Proposed(Result<Bytes, ConsensusError>),
-    /// Of a read: the inner error is the reader's.
+    /// The result of a read. The inner error comes from the reader.
     Read(Result<Result<ReadResponse, ReadError>, ConsensusError>),
-    /// Of a transfer: the name of the member that takes over.
+    /// The name of the member that takes over in a leadership transfer.
     Transferred(Result<String, ConsensusError>),
-    /// Microseconds since the start of the node's machine.
+    /// Microseconds since the node's machine booted.
     Clock(u64),
-    /// Of a change of the members.
+    /// The result of a membership change.
     Members(MembersReply),
-    /// The node is drained, or is not any more.
+    /// Acknowledges a drain or its cancellation.
     Drained,
-    /// Of a question for a read index.
+    /// A read index.
     Index(Result<u64, ConsensusError>),
-    /// Of an inquiry: the inner error is the reader's.
+    /// The result of a local query. The inner error comes from the reader.
     Answer(Result<Result<Answer, InquiryError>, ConsensusError>),
-    /// Of a question about a chain.
+    /// The result of a chain call.
     Chain(Result<Box<ChainReply>, ChainError>),
-    /// Of a question for chains: those that the node has.
+    /// The requested chains that the node has.
     Chains(Vec<ChainView>),
 }
 
 impl Reply {
-    /// Cuts a page to what a frame carries, at least one item: the caller reads on from there.
+    /// Truncates a page to fit in a frame, keeping at least one item. The caller continues with the next page.
     pub(crate) fn cut_to_frame(mut self) -> Reply {
         if let Reply::Read(Ok(Ok(response))) = &mut self {
             let mut bytes = 0;
@@ -186,10 +187,10 @@ impl Reply {
         self
     }
 
-    /// The reply in place of one that no frame carries, so that only this call fails.
+    /// Returns a substitute for a reply that does not fit in a frame, so that only this call fails.
     fn too_large_error(&self, bytes: usize) -> Reply {
         match self {
-            // It may have been carried out.
+            // The call may have been executed.
             Reply::Proposed(_) => Reply::Proposed(Err(ConsensusError::Uncertain)),
             Reply::Transferred(_) => Reply::Transferred(Err(ConsensusError::Uncertain)),
             Reply::Clock(us) => Reply::Clock(*us),
@@ -200,7 +201,7 @@ impl Reply {
             Reply::Index(_) => Reply::Index(Err(ConsensusError::NotReady)),
             Reply::Members(_) => Reply::Members(Ok(Vec::new())),
             Reply::Read(_) => Reply::Read(Err(ConsensusError::TooLarge(format!(
-                "an answer of {bytes} bytes does not fit a frame between nodes"
+                "a response of {bytes} bytes is too large to send between nodes"
             )))),
         }
     }
@@ -209,22 +210,22 @@ impl Reply {
 /// Encodes and decodes frames.
 #[derive(Debug)]
 pub struct Codec {
-    /// The kinds that may come. Another one is refused by its head: decoded it may take fifty times its bytes.
+    /// The allowed frame kinds. Others are rejected by their header, because decoding can expand a frame fifty times.
     kinds: &'static [u8],
     bytes_max: usize,
 }
 
 impl Codec {
-    /// Before it is known who the other side is.
+    /// The codec used until the peer has been identified.
     pub(crate) const HELLOS: Codec = Codec { kinds: &[1, 2, 3], bytes_max: 64 << 10 };
-    /// For a stream of consensusd's frames.
+    /// The codec for a stream of consensusd frames.
     pub(crate) const PEER_FRAMES: Codec = Codec { kinds: &[4], bytes_max: FRAME_BYTES_MAX };
-    /// For the side of a stream that is told nothing.
+    /// The codec for the end of a stream that expects no incoming frames.
     pub(super) const NOTHING: Codec = Codec { kinds: &[], bytes_max: FRAME_BYTES_MAX };
 }
 
 impl Default for Codec {
-    /// For frames of all kinds.
+    /// Returns a codec that accepts all frame kinds.
     fn default() -> Codec {
         Codec { kinds: &[1, 2, 3, 4, 5, 6], bytes_max: FRAME_BYTES_MAX }
     }
@@ -234,13 +235,13 @@ fn invalid(what: &str) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, format!("peer stream: {what}"))
 }
 
-/// Puts a frame with so many bytes of payload behind others.
+/// Appends a frame with `bytes` of payload to `out`.
 fn put<'a>(kind: u8, bytes: usize, payload: impl IntoIterator<Item = &'a [u8]>, out: &mut BytesMut) -> io::Result<()> {
     let len = bytes + 1;
     if len > FRAME_BYTES_MAX {
-        return Err(invalid("a frame beyond the limit"));
+        return Err(invalid("frame too large"));
     }
-    let len = u32::try_from(len).map_err(|_| invalid("a frame beyond the limit"))?;
+    let len = u32::try_from(len).map_err(|_| invalid("frame too large"))?;
     out.reserve(HEAD_BYTES + bytes);
     out.extend_from_slice(&len.to_le_bytes());
     out.extend_from_slice(&[kind]);
@@ -283,10 +284,10 @@ impl Decoder for Codec {
         };
         let len = u32::from_le_bytes(*head) as usize;
         if len == 0 || len > self.bytes_max {
-            return Err(invalid("a length outside of the limits"));
+            return Err(invalid("frame length out of range"));
         }
         if let Some(kind) = bytes.get(4).filter(|kind| !self.kinds.contains(kind)) {
-            return Err(invalid(&format!("frame kind {kind}")));
+            return Err(invalid(&format!("unexpected frame kind {kind}")));
         }
         if bytes.len() < 4 + len {
             bytes.reserve(4 + len - bytes.len());
@@ -295,7 +296,7 @@ impl Decoder for Codec {
         bytes.advance(4);
         let mut body = bytes.split_to(len).freeze();
         let kind = body.get_u8();
-        let malformed = |_| invalid("a malformed frame");
+        let malformed = |_| invalid("malformed frame");
         Ok(Some(match kind {
             1 => Frame::Open(Box::new(decode(&body).map_err(malformed)?)),
             2 => Frame::Accept(Box::new(decode(&body).map_err(malformed)?)),
@@ -309,7 +310,7 @@ impl Decoder for Codec {
                 let (number, reply) = decode_record(&body).map_err(malformed)?;
                 Frame::Reply(number, Box::new(reply))
             }
-            other => return Err(invalid(&format!("frame kind {other}"))),
+            other => return Err(invalid(&format!("unexpected frame kind {other}"))),
         }))
     }
 }
@@ -395,7 +396,7 @@ mod tests {
             (read_of(1, bounds::REQUEST_BYTES_MAX - 1), 1..2),
         ] {
             let Reply::Read(Ok(Ok(all))) = &reply else {
-                unreachable!("it was made a read");
+                unreachable!("the reply was built as a read");
             };
             let all = all.items.len();
             let Reply::Read(Ok(Ok(page))) = sent_and_decoded(reply.cut_to_frame()) else {

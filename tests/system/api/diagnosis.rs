@@ -1,4 +1,4 @@
-//! What the command line client tells somebody who looks for a fault: the doctor, the bundle, and the steps below each reason.
+//! Tests the CLI's troubleshooting output: `doctor`, the debug bundle, and the remedy below each status reason.
 
 use crate::support::{PATIENCE, cli, healthy_three, says};
 use flate2::read::GzDecoder;
@@ -8,18 +8,18 @@ use std::io::Read;
 use std::path::Path;
 use std::process::Output;
 
-/// A key and a value that are in no bundle, as text and in base64.
+/// A key that must not appear in a debug bundle. `HIDDEN` lists parts of it and of `VALUE`, as text and in base64.
 const KEY: &str = "orders/magnolia";
 const VALUE: &str = "seventeen-bells";
 const HIDDEN: [&str; 4] = ["magnolia", "seventeen-bells", "b3JkZXJz", "c2V2ZW50"];
 
-/// The findings on a node's machine, `check: level: what` each.
+/// Runs `doctor` on a node's machine. Returns its output and its findings, each formatted as `check: level: what`.
 fn doctor(node: &Node) -> (Output, Vec<String>) {
-    let config = node.config.to_str().expect("a path");
+    let config = node.config.to_str().expect("the path should be UTF-8");
     let output = cli(&node.grpc(), &["--config", config, "doctor", "-o", "json"]);
-    let report: Value = serde_json::from_slice(&output.stdout).expect("a document");
+    let report: Value = serde_json::from_slice(&output.stdout).expect("the report should be JSON");
     let text = |finding: &Value| {
-        let field = |name: &str| finding[name].as_str().expect("a text").to_owned();
+        let field = |name: &str| finding[name].as_str().expect("the field should be a string").to_owned();
         format!("{}: {}: {}", field("check"), field("level"), field("what"))
     };
     let findings = report["findings"].as_array().expect("findings");
@@ -27,18 +27,18 @@ fn doctor(node: &Node) -> (Output, Vec<String>) {
     (output, findings)
 }
 
-/// The texts in a bundle by their names.
+/// Returns the name and contents of each file in a debug bundle.
 fn unpacked(path: &Path) -> Vec<(String, String)> {
-    let file = std::fs::File::open(path).expect("a bundle");
+    let file = std::fs::File::open(path).expect("failed to open the bundle");
     let mut archive = tar::Archive::new(GzDecoder::new(file));
-    let entries = archive.entries().expect("an archive");
+    let entries = archive.entries().expect("failed to read the archive");
     let files = entries.map(|entry| {
-        let mut entry = entry.expect("a file");
-        let name = entry.path().expect("a name").display().to_string();
-        let (_, name) = name.split_once('/').expect("a folder");
+        let mut entry = entry.expect("failed to read an archive entry");
+        let name = entry.path().expect("the entry should have a path").display().to_string();
+        let (_, name) = name.split_once('/').expect("the entry should be in a directory");
         let name = name.to_owned();
         let mut text = String::new();
-        entry.read_to_string(&mut text).expect("a text");
+        entry.read_to_string(&mut text).expect("failed to read the entry as text");
         (name, text)
     });
     files.collect()
@@ -58,28 +58,28 @@ async fn a_node_that_is_down_is_found_with_what_to_do() {
     };
     has(&found, "ports: ok: ", ":8080 is held by this node");
     has(&found, "ports: ok: ", ":7001 is held by this node");
-    has(&found, "clock: ok: it differs from that of ", " ms");
+    has(&found, "clock: ok: differs from ", " ms");
     has(&found, "versions: ok: node1, node2, node3 run ", "");
-    has(&found, "cluster: ok: node1 says that it is healthy", "");
+    has(&found, "cluster: ok: node1 reports the status healthy", "");
 
-    bed.cluster.nodes[2].kill9().expect("it is killed");
+    bed.cluster.nodes[2].kill9().expect("failed to kill node3");
     let is_down = |status: &Value| says(status, "MEMBER_DOWN", "node3");
     let down = bed.cluster.await_status(PATIENCE, is_down).await;
     down.unwrap_or_else(|why| panic!("{why}"));
     let (output, found) = doctor(&bed.cluster.nodes[0]);
     assert_eq!(output.status.code(), Some(12));
-    has(&found, "other nodes: warn: the machine of ", "and no node listens there");
+    has(&found, "other nodes: warn: ", "refused the connection: the host is up, but no node is listening");
     has(&found, "cluster: warn: ", "");
 
     let first = &bed.cluster.nodes[0];
     let status = cli(&first.grpc(), &["cluster", "status"]);
-    let text = String::from_utf8(status.stdout).expect("a text");
-    let (_, below) = text.split_once("\nMEMBER_DOWN: ").expect("a reason");
+    let text = String::from_utf8(status.stdout).expect("the output should be UTF-8");
+    let (_, below) = text.split_once("\nMEMBER_DOWN: ").expect("the status should report MEMBER_DOWN");
     assert!(below.contains(":\n    systemctl start mareedb\n"), "{text}");
 
-    let dir = tempfile::tempdir().expect("a directory");
+    let dir = tempfile::tempdir().expect("failed to create a temporary directory");
     let path = dir.path().join("bundle.tar.gz");
-    let bundle = ["debug", "bundle", path.to_str().expect("a path")];
+    let bundle = ["debug", "bundle", path.to_str().expect("the path should be UTF-8")];
     let output = cli(&first.grpc(), &bundle);
     assert!(output.status.success(), "{output:?}");
     let files = unpacked(&path);
@@ -107,8 +107,8 @@ async fn a_node_that_is_down_is_found_with_what_to_do() {
         let wait = ["cluster", "wait", "--healthy", "--timeout", limit];
         cli(&first.grpc(), &wait).status.code()
     };
-    assert_eq!(wait("300ms"), Some(10), "as cluster status says");
-    bed.cluster.start_all().expect("node3 starts");
+    assert_eq!(wait("300ms"), Some(10), "the exit code should match that of cluster status");
+    bed.cluster.start_all().expect("failed to restart node3");
     let first = &bed.cluster.nodes[0];
     let wait = ["cluster", "wait", "--healthy", "--timeout", "60s"];
     let output = cli(&first.grpc(), &wait);

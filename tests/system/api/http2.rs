@@ -1,4 +1,4 @@
-//! REST over HTTP/2, as proxies speak it.
+//! Tests REST over HTTP/2, as proxies use it.
 
 use crate::support::{PATIENCE, bed, healthy};
 use bytes::Bytes;
@@ -17,7 +17,7 @@ async fn an_upload_gets_100_continue_unless_it_is_rejected_and_counts_only_when_
     tokio::spawn(connection);
     let uri = format!("http://{addr}/v1/kv/large");
     let put = || Request::put(&uri).header("expect", "100-continue");
-    // It is larger than the flow control windows in both directions.
+    // The value is larger than the flow-control windows in both directions.
     let value: Bytes = (0..1_200_000_u32).map(|at| (at % 251) as u8).collect();
 
     for is_whole in [true, false] {

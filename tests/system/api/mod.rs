@@ -1,4 +1,4 @@
-//! REST, gRPC and the command line, as clients use them.
+//! Tests REST, gRPC and the CLI from a client's point of view.
 
 mod contract;
 mod diagnosis;

@@ -1,4 +1,4 @@
-//! Receipts and checkpoints of real nodes, through the command line (docs/receipts.md).
+//! Tests receipts and checkpoints on real nodes, through the CLI (see docs/receipts.md).
 
 use crate::support::{Bed, PATIENCE, bed, cli_path, healthy};
 use mareedb_testbed::cluster::{DAEMONS, Node};
@@ -10,7 +10,7 @@ use std::process::Command;
 use std::time::Duration;
 use tempfile::TempDir;
 
-/// A client with a folder for its files.
+/// A CLI user with a directory for receipts and checkpoints.
 struct Auditor(TempDir);
 
 impl Auditor {
@@ -18,7 +18,7 @@ impl Auditor {
         Auditor(tempfile::tempdir().unwrap())
     }
 
-    /// Runs a command line with `-o json`, checks its exit code, and returns its document.
+    /// Runs a CLI command with `-o json`, checks its exit code, and returns the parsed output.
     #[track_caller]
     fn run(&self, node: &Node, line: &str, code: i32) -> Value {
         let output = Command::new(cli_path())
@@ -36,7 +36,7 @@ impl Auditor {
     }
 }
 
-/// Starts the nodes, and waits until each has the data group's chain: a new cluster is healthy a moment before.
+/// Starts the nodes and waits until each has the data group's chain. A new cluster becomes healthy slightly earlier.
 async fn chained(bed: Bed) -> Bed {
     let bed = healthy(bed).await;
     let all_sign = async {
@@ -52,7 +52,7 @@ async fn chained(bed: Bed) -> Bed {
         }
     };
     let signed = tokio::time::timeout(PATIENCE, all_sign).await;
-    signed.expect("all nodes have a chain");
+    signed.expect("all nodes should have a chain");
     bed
 }
 
@@ -82,7 +82,7 @@ async fn receipts_and_checkpoints_hold_after_each_daemon_was_killed() {
         bed.cluster.await_healthy(PATIENCE).await.unwrap();
         auditor.run(asked, &format!("put {daemon} killed --receipt {daemon}"), 0);
         let moved = auditor.run(asked, "tamperlock verify --since pinned --save pinned", 0);
-        assert_eq!(moved["members"], Value::Null, "the keys have changed");
+        assert_eq!(moved["members"], Value::Null, "the signing keys have changed");
         assert!(moved["checkpoint"]["size"].as_u64() > moved["files"][0]["size"].as_u64());
         for receipt in ["put", "txn", "del", "rest", "earlier", daemon] {
             auditor.run(asked, &format!("tamperlock verify --receipt {receipt}"), 0);
@@ -129,7 +129,7 @@ async fn a_receipt_is_checked_up_to_its_anchor_when_the_leaves_are_pruned() {
     let node = &bed.cluster.nodes[0];
     grow(node, 300).await;
     auditor.run(node, "put a 1 --receipt old", 0);
-    // Twice what is kept.
+    // Write twice as many leaves as the node retains.
     grow(node, 2 * 65536 / 50).await;
     // Leaves are pruned in the background.
     let pruned = async {
@@ -139,14 +139,14 @@ async fn a_receipt_is_checked_up_to_its_anchor_when_the_leaves_are_pruned() {
         }
     };
     let pruned = tokio::time::timeout(PATIENCE, pruned).await;
-    pruned.expect("the tile of the receipt is pruned");
+    pruned.expect("the receipt's tile should be pruned");
     let found = auditor.run(node, "tamperlock verify --receipt old", 10);
     let file = &found["files"][0];
     let size = file["size"].as_u64().unwrap();
     assert_eq!(file["unchecked_entries"], size - 256, "{found}");
 }
 
-/// Makes at least so many writes.
+/// Grows the chain by performing at least `writes` writes.
 async fn grow(node: &Node, writes: usize) {
     const WRITERS: usize = 20;
     let writer = async |_| {

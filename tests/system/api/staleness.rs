@@ -1,4 +1,4 @@
-//! Reads with `max_staleness_ms` at a node that is alone, cut off, or has lost a daemon.
+//! Tests reads with `max_staleness_ms` on a node that has lost its peers, its network or a daemon.
 
 use crate::support::{PATIENCE, bed_at, block_on, cli, healthy, healthy_three};
 use mareedb_testbed::cluster::Node;
@@ -9,10 +9,10 @@ use std::time::{Duration, Instant};
 
 const HOUR_MS: u64 = 3_600_000;
 
-/// Reads a key with a limit.
+/// Reads the key `k` with a staleness limit.
 async fn read(node: &Node, max_staleness_ms: u64, more: &str) -> Response {
     let path = format!("/v1/kv/k?max_staleness_ms={max_staleness_ms}{more}");
-    node.client().get(&path).await.expect("an answer")
+    node.client().get(&path).await.expect("the request failed")
 }
 
 async fn write(node: &Node, value: &str) -> String {
@@ -21,7 +21,8 @@ async fn write(node: &Node, value: &str) -> String {
     written.json()["revision"].as_str().unwrap().to_owned()
 }
 
-/// Has a node learn a read index, and then writes something that it has applied, so that it has applied that index, too.
+/// Makes `node` obtain a read index, then writes `value` and waits until the node has applied the write, and therefore
+/// the read index too. Returns the write's revision.
 async fn prepare(node: &Node, max_staleness_ms: u64, leader: &Node, value: &str) -> String {
     let before = read(node, max_staleness_ms, "").await;
     assert_eq!(before.status, 404, "{before:?}");
@@ -32,7 +33,7 @@ async fn prepare(node: &Node, max_staleness_ms: u64, leader: &Node, value: &str)
     revision
 }
 
-/// How many requests other nodes have carried out for this one.
+/// Returns the number of requests that the node has forwarded to other nodes.
 async fn forwarded(node: &Node) -> u64 {
     let metrics = node.client().get("/metrics").await.unwrap();
     let name = r#"mareedb_hop_seconds_count{hop="forward"} "#;
@@ -58,7 +59,7 @@ async fn a_node_that_is_left_alone_serves_what_is_new_enough() {
         assert_eq!(value(&read(&nodes[alone], HOUR_MS, "").await), "v");
     }
     let after = forwarded(&nodes[alone]).await;
-    assert!(after - before < 50, "the leader serves {before} to {after}");
+    assert!(after - before < 50, "the number of forwarded requests grew from {before} to {after}");
     for at in (0..3).filter(|at| *at != alone) {
         bed.cluster.nodes[at].kill9().unwrap();
     }
@@ -90,7 +91,8 @@ async fn the_leader_serves_for_a_node_whose_storaged_hangs() {
     assert!(["1", "2"].contains(&value(&read(hangs, HOUR_MS, "").await)));
 }
 
-/// LIN-4: a follower without a leader goes on for so long, and not longer. The limit is its own clock's, and this process has the same one.
+/// LIN-4: a follower without a leader serves reads only within the staleness limit. It measures the limit with its own
+/// clock, which this process shares.
 #[test]
 fn lin_4_a_node_that_is_cut_off_shows_nothing_older_than_allowed() {
     if !Network::is_available() {
@@ -98,7 +100,7 @@ fn lin_4_a_node_that_is_cut_off_shows_nothing_older_than_allowed() {
         return;
     }
     const LIMIT: Duration = Duration::from_secs(3);
-    let network = Network::new(3).expect("namespaces can be made");
+    let network = Network::new(3).expect("failed to create the network namespaces");
     block_on(async {
         let bed = healthy(bed_at(network.placements())).await;
         let leader = bed.cluster.leader().await.unwrap();
@@ -119,17 +121,17 @@ fn lin_4_a_node_that_is_cut_off_shows_nothing_older_than_allowed() {
             if read.status != 200 {
                 break read.json();
             }
-            // It cannot know of the new one.
+            // The isolated node cannot have received the new value.
             assert_eq!(value(&read), "old");
             assert!(began < written + LIMIT, "{:?}", began - written);
             served += 1;
         };
         assert_eq!(refused["code"], "NOT_READY", "{refused}");
-        assert!(served > 0, "it serves alone for a while");
+        assert!(served > 0, "the isolated node should serve reads within the limit");
         network.switch.heal();
         let end = Instant::now() + PATIENCE;
         while read(node, limit_ms, "").await.body != "new" {
-            assert!(Instant::now() < end, "it is back, and does not serve");
+            assert!(Instant::now() < end, "the node did not serve the new value after reconnecting");
         }
     });
 }

@@ -1,4 +1,5 @@
-//! The hand-written path for unary gRPC calls agrees with hyper, tonic and prost, which serve a request whose HEADERS frame is padded.
+//! Tests that the custom path for unary gRPC calls behaves like hyper, tonic and prost. Padding the HEADERS frame sends
+//! a request through those libraries.
 
 use crate::support::{PATIENCE, bed, healthy};
 use mareedb_client::v1;
@@ -41,11 +42,11 @@ const FIELDS: [(&str, &str); 22] = [
     ("X-Note", "a"),
     ("", "a"),
 ];
-/// Entries of the static table, and a value whose Huffman code is invalid.
+/// Entries of the HPACK static table, and a value with an invalid Huffman code.
 const RAW_FIELDS: [&[u8]; 6] = [b"\x81", b"\x83", b"\x88", b"\x90", b"\x9c", b"\0\x01x\x84\xff\xff\xff\xff"];
-/// An unknown field, and what is no protobuf.
+/// Suffixes for the message: an unknown field, and several kinds of invalid protobuf.
 const MESSAGE_ENDS: [&[u8]; 5] = [b"\xf8\x07\x01", b"\x2a\x05ab", b"\0\0", b"\x2a\x02\xff\xfe", b"\x7c"];
-/// A second message, and what is none.
+/// Suffixes for the body: a second message, and several malformed ones.
 const BODY_ENDS: [&[u8]; 5] = [b"\0\0\0\0\0", b"\0\0\0\0\x01\x7c", b"\0\0\0\0\x09ab", b"\x07garbage", b"\0"];
 
 fn field((name, value): (&str, &str)) -> Vec<u8> {
@@ -57,7 +58,7 @@ fn frame(kind: u8, flags: u8, stream: u8, payload: &[u8]) -> Vec<u8> {
     [&u32::try_from(payload.len()).unwrap().to_be_bytes()[1..], &[kind, flags, 0, 0, 0, stream], payload].concat()
 }
 
-/// A request that is valid, or has up to two changes.
+/// A valid request with up to two random mutations applied.
 #[derive(Debug)]
 struct Request {
     fields: Vec<Vec<u8>>,
@@ -90,7 +91,7 @@ impl Request {
         request
     }
 
-    /// Returns whether the response has a message, and whether the key was written.
+    /// Sends the request. Returns whether the response has a message, and whether the key was written.
     async fn send(&self, node: &Node, key: String, is_padded: bool) -> (bool, bool) {
         let put = v1::PutRequest { key: key.clone().into(), value: "v".into(), ..v1::PutRequest::default() };
         let message = [&put.encode_to_vec(), self.message_end].concat();

@@ -1,4 +1,4 @@
-//! The main paths through a cluster of three nodes and all their processes, by REST and the command line.
+//! End-to-end tests of the main request paths in a three-node cluster, over REST and the CLI.
 
 use crate::support::{await_one_leader, bed, cli, healthy, healthy_three};
 use bytes::Bytes;
@@ -17,9 +17,9 @@ async fn a_write_through_one_node_is_read_through_every_other() {
         let key = format!("k{at}");
         let written = node.client().put(&key, b"value").await.unwrap();
         assert_eq!(written.status, 200, "{written:?}");
-        let revision = json_u64(&written.json()["revision"]).expect("a revision");
+        let revision = json_u64(&written.json()["revision"]).expect("the response should have a revision");
         for reader in nodes {
-            // LIN-1: no wait between the acknowledgement and the read, whatever the node.
+            // LIN-1: every node returns the write immediately after it is acknowledged.
             let read = reader.client().get(&format!("/v1/kv/{key}")).await.unwrap();
             assert_eq!(read.status, 200, "{read:?}");
             assert_eq!(&read.body[..], b"value");
@@ -106,7 +106,7 @@ async fn preconditions_transactions_and_scans_hold_through_followers() {
     assert_eq!(
         done["results"][1]["range"]["items"].as_array().unwrap().len(),
         2,
-        "a later operation sees the earlier one: {done}"
+        "a later operation should see the earlier write: {done}"
     );
     let page = nodes[2].client().get("/v1/kv?prefix=&limit=1&encoding=utf8").await.unwrap();
     let page = page.json();
@@ -115,7 +115,7 @@ async fn preconditions_transactions_and_scans_hold_through_followers() {
     let deleted = nodes[1].client().request(Method::DELETE, "/v1/kv/a", &[], Bytes::new(), SECONDS_10).await.unwrap();
     assert_eq!(deleted.json()["deleted"], true, "{deleted:?}");
     let then = nodes[0].client().get(&format!("/v1/kv/a?revision={revision}")).await.unwrap();
-    assert_eq!(&then.body[..], b"1", "the past is kept: {then:?}");
+    assert_eq!(&then.body[..], b"1", "the old version should still be readable: {then:?}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -139,14 +139,14 @@ async fn a_long_scan_goes_on_at_the_leader() {
     let metrics = leader.client().get("/metrics").await.unwrap();
     let metrics = String::from_utf8_lossy(&metrics.body);
     let pages = r#"mareedb_requests_total{operation="range",code="OK"}"#;
-    assert!(metrics.contains(pages), "the leader was not asked");
+    assert!(metrics.contains(pages), "the leader received no range request");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_command_line_shows_the_status_as_in_the_guide() {
     let bed = healthy_three().await;
     let node = &bed.cluster.nodes[0];
-    // The leader has measured the replication lag.
+    // Wait until the leader has measured the replication lag.
     bed.cluster
         .await_status(crate::support::PATIENCE, |status| status["replication_lag_ms_max"].is_u64())
         .await
@@ -186,7 +186,7 @@ async fn heartbeats_do_not_interrupt_a_stream_of_appends() {
     let streams_opened = || -> usize {
         let logs = cluster.nodes.iter().map(|node| {
             let log = std::fs::read_to_string(&node.log).unwrap();
-            log.matches("a stream of appends begins").count()
+            log.matches("opened an append stream").count()
         });
         logs.sum()
     };
@@ -194,7 +194,7 @@ async fn heartbeats_do_not_interrupt_a_stream_of_appends() {
     let mut client = cluster.nodes[leader].client();
     client.put("k", b"first").await.unwrap();
     let before = streams_opened();
-    // Heartbeats come every 100 ms; these writes come between them.
+    // Heartbeats are sent every 100 ms, so these writes interleave with them.
     let mut ticks = tokio::time::interval(Duration::from_millis(30));
     for _ in 0..70 {
         ticks.tick().await;
@@ -218,5 +218,5 @@ async fn a_single_node_forms_a_cluster_and_keeps_its_data() {
     bed.cluster.start_all().unwrap();
     bed.cluster.await_healthy(crate::support::PATIENCE).await.unwrap();
     let read = bed.cluster.nodes[0].client().get("/v1/kv/k").await.unwrap();
-    assert_eq!(&read.body[..], b"v", "it survives a graceful stop");
+    assert_eq!(&read.body[..], b"v", "the value should survive a graceful restart");
 }

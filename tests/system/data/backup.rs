@@ -1,4 +1,4 @@
-//! Backups and restores.
+//! Tests backup and restore.
 
 use super::{Protection, cli, cluster, cluster_with, done};
 use crate::support::{PATIENCE, cli_path};
@@ -11,7 +11,7 @@ use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 use tokio::sync::Notify;
 
-/// Some pages of a backup.
+/// Writes enough data to fill several backup pages.
 async fn fill(db: &Client) {
     for part in 0..8 {
         (0..100).fold(db.txn(), |txn, number| txn.put(format!("k/{part}/{number}"), vec![part; 5_000])).await.unwrap();
@@ -19,7 +19,7 @@ async fn fill(db: &Client) {
     db.put("k/0/0", "again").await.unwrap();
 }
 
-/// The items without when they end, which counts from the restore on.
+/// Lists all items at `revision`. Expiry times are reduced to 0 or 1, because a TTL counts from the restore.
 async fn items(db: &Client, revision: u64) -> Vec<v1::Item> {
     let items = db.list_by(v1::RangeRequest { revision, ..v1::RangeRequest::default() }).await.unwrap().items;
     items.into_iter().map(|item| v1::Item { expires_unix_ms: item.expires_unix_ms.min(1), ..item }).collect()
@@ -39,7 +39,7 @@ async fn three_nodes_are_backed_up_under_load_and_restored_into_five() {
     let once = db.put("once", "").idempotency_key("order 17").await.unwrap();
     let cluster_id = db.watch(prefix("")).await.unwrap().cluster_id().to_owned();
     let leader = old.cluster.nodes[old.cluster.leader().await.unwrap()].name.clone();
-    // It is broken off, and its node dies: another one goes on.
+    // Interrupt the backup and kill its source node. The backup must then resume from another node.
     let (half, source) = (Notify::new(), Cell::new(String::new()));
     let load = async {
         for number in 0_u32.. {
@@ -56,7 +56,7 @@ async fn three_nodes_are_backed_up_under_load_and_restored_into_five() {
         biased;
         () = half.notified() => {}
         () = load => {}
-        _ = db.backup(&path, secret, progress) => panic!("it has several pages"),
+        _ = db.backup(&path, secret, progress) => panic!("the backup finished before it could be interrupted"),
     }
     let source = source.take();
     assert!(source != leader && !path.exists());
@@ -73,9 +73,9 @@ async fn three_nodes_are_backed_up_under_load_and_restored_into_five() {
     tokio::select! {
         biased;
         () = half.notified() => {}
-        _ = db.restore(&path, secret, mareedb_client::backup::Users::Restore, |_, _| half.notify_one()) => panic!("it has several pages"),
+        _ = db.restore(&path, secret, mareedb_client::backup::Users::Restore, |_, _| half.notify_one()) => panic!("the restore finished before it could be interrupted"),
     }
-    assert!(cli(node, &["get", "a"]).1.contains("a restore is under way"));
+    assert!(cli(node, &["get", "a"]).1.contains("a restore is in progress"));
     let patience = Instant::now() + PATIENCE;
     while !cli(node, &["cluster", "status"]).1.contains("RESTORING") {
         assert!(Instant::now() < patience);
@@ -83,8 +83,8 @@ async fn three_nodes_are_backed_up_under_load_and_restored_into_five() {
     assert!(done(node, &["restore", file, "--key-file", key_file]).contains("from an earlier run"));
     assert_eq!(items(&db, 0).await, expected);
     let (code, text) = cli(node, &["restore", file, "--key-file", key_file]);
-    assert!(code == 1 && text.contains("nothing was written now"), "{text}");
-    // A key of a lease is to end, also when it is imported.
+    assert!(code == 1 && text.contains("already been restored into this cluster; nothing was written"), "{text}");
+    // A leased key is printed with an expiry time, so that it still expires if it is imported.
     let lines = done(node, &["backup", "cat", file, "--key-file", key_file]);
     let leased = lines.lines().find(|line| line.contains("\"leased\""));
     assert!(leased.unwrap().contains("expires_unix_ms"));
@@ -112,22 +112,22 @@ async fn what_is_no_whole_backup_is_named_and_changes_nothing() {
     let files = || Vec::from_iter(std::fs::read_dir(dir.path()).unwrap().map(|entry| entry.unwrap().path()));
     let (kept, bad) = (files(), format!("{folder}/bad"));
     assert_eq!(kept.len(), 2);
-    // A disk that is full half-way.
+    // Simulate a disk that fills up during the backup.
     let limited = Command::new("sh")
         .args(["-c", "trap '' XFSZ; ulimit -f 3000; exec \"$@\"", "sh"])
         .arg(cli_path())
         .args(["--endpoint", &node.grpc(), "backup", &bad])
         .output()
         .unwrap();
-    assert!(String::from_utf8_lossy(&limited.stderr).contains("there is no new backup"), "{limited:?}");
+    assert!(String::from_utf8_lossy(&limited.stderr).contains("no backup was created"), "{limited:?}");
     assert_eq!(files(), kept);
     let whole = std::fs::read(&kept[0]).unwrap();
     let with = |at: usize, byte| [&whole[..at], &[byte], &whole[at + 1..]].concat();
     for (file, cause) in [
-        (whole[..whole.len() / 2].to_vec(), "cut short"),
+        (whole[..whole.len() / 2].to_vec(), "is truncated"),
         (with(2_000_000, 0xff), "damaged or edited at byte"),
         (with(8, 2), "format 2"),
-        (b"SQLite format 3\0".to_vec(), "no backup of Maree-DB"),
+        (b"SQLite format 3\0".to_vec(), "not a Maree-DB backup"),
         (whole.clone(), "the cluster is not empty"),
     ] {
         std::fs::write(&bad, &file).unwrap();
@@ -141,26 +141,26 @@ async fn what_is_no_whole_backup_is_named_and_changes_nothing() {
     let first = kept[0].to_str().unwrap();
     assert_eq!(done(node, &["backup", "cat", first, "--prefix", "k/1/"]).lines().count(), 100);
 
-    // Another cluster, which has no room for it.
+    // Use a second cluster whose quota is too small for the backup.
     let (mut small, db) = cluster(1, "[storage]\nquota_bytes = 2000000\n").await;
     let node = &small.cluster.nodes[0];
     done(node, &["backup", folder, "--keep", "1"]);
     assert!(kept.iter().all(|file| file.exists()));
     let rejected = cli(node, &["restore", first]).1;
     let quota = rejected.split_once("storage.quota_bytes = ").expect(&rejected).1.split(' ').next().unwrap();
-    assert_eq!(db.count(prefix("")).await, Ok(0), "the restore has not begun");
+    assert_eq!(db.count(prefix("")).await, Ok(0), "the restore should not have started");
     for command in ["backup", "export"] {
         assert_eq!(cli(node, &[command, first]).0, 64);
     }
     assert_eq!(std::fs::read(first).unwrap(), whole);
-    // The library leaves the check to its caller.
+    // The client library leaves the quota check to its caller.
     assert!(db.restore(&kept[0], None, backup::Users::Restore, |_, _| {}).await.is_err());
     let other = db.restore(&kept[1], None, backup::Users::Restore, |_, _| {}).await;
     assert!(other.unwrap_err().to_string().contains("another backup"));
     let told = done(node, &["restore", "--abandon"]);
     let keys = db.count(prefix("")).await.unwrap();
     assert!(told.contains(&format!("only {keys} keys")), "{told}");
-    // With exactly the quota that the error has named, another backup replaces the abandoned one.
+    // With exactly the quota that the error suggested, a new restore replaces the abandoned one.
     let node = &mut small.cluster.nodes[0];
     crate::support::stop(node);
     let config = std::fs::read_to_string(&node.config).unwrap();
@@ -170,7 +170,7 @@ async fn what_is_no_whole_backup_is_named_and_changes_nothing() {
     done(node, &["restore", kept[1].to_str().unwrap()]);
     assert_eq!(db.count(prefix("")).await, Ok(800));
     let other = backup::kept_name(&kept[0]).unwrap();
-    assert!(done(node, &["backup", first]).contains("is kept as"));
+    assert!(done(node, &["backup", first]).contains("was kept as"));
     assert_eq!(std::fs::read(other).unwrap(), whole);
 }
 
@@ -200,7 +200,7 @@ async fn a_backup_goes_through_pipes_and_a_restore_names_what_it_leaves_out() {
     );
     done(strict, &["scan"]);
     let (is_done, said) = pipe("backup /dev/stdout", new, "restore /dev/stdin");
-    assert!(is_done && said.contains("the users of the backup were left out"), "{said}");
+    assert!(is_done && said.contains("the users in the backup were not restored"), "{said}");
     db.put("later", "v").await.unwrap();
     assert!(pipe("export /dev/stdout", new, "import /dev/stdin").0);
     assert_eq!(new_db.count(prefix("")).await, Ok(2));

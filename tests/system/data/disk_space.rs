@@ -1,4 +1,4 @@
-//! Disk use follows the live data.
+//! Tests that disk usage tracks the amount of live data.
 
 use super::{client_at, cluster, done};
 use crate::support::{Bed, bed, healthy, until};
@@ -11,7 +11,7 @@ use std::path::Path;
 const SHORT_HISTORY: &str = "[storage]\nhistory_ms = 1000\n";
 const MIB: u64 = 1 << 20;
 
-/// Bytes of the tables and the files of large values below a directory.
+/// Returns the total size of the tables and value files under `dir`.
 fn stored_bytes(dir: &Path) -> u64 {
     let is_stored = dir.ends_with("tables") || dir.ends_with("values");
     let bytes = |entry: std::fs::DirEntry| match entry.metadata() {
@@ -30,7 +30,7 @@ async fn await_stored(node: &Node, range: Range<u64>) {
     .await
 }
 
-/// Writes batches of 128 values that are small enough to be stored in tables, 375 KiB a batch.
+/// Writes batches of 128 values (375 KiB per batch). The values are small enough to be stored in tables.
 async fn fill(db: &Client, prefix: &str, batches: u32) -> Result<(), Error> {
     for batch in 0..batches {
         (0..128).fold(db.txn(), |txn, number| txn.put(format!("{prefix}{batch}/{number}"), vec![7; 3_000])).await?;
@@ -42,7 +42,7 @@ async fn fill(db: &Client, prefix: &str, batches: u32) -> Result<(), Error> {
 async fn idle_partitions_give_back_the_space_of_deleted_keys_and_of_retained_history() {
     let (bed, db) = cluster(1, SHORT_HISTORY).await;
     let node = &bed.cluster.nodes[0];
-    // This history ends after the cleanup that the deletes trigger.
+    // This prefix's history expires after the cleanup that the deletes trigger.
     done(node, &["retention", "old/retained/", "7s"]);
     for (prefix, batches) in [("live/", 1), ("old/plain/", 16), ("old/retained/", 16)] {
         fill(&db, prefix, batches).await.unwrap();
@@ -54,7 +54,8 @@ async fn idle_partitions_give_back_the_space_of_deleted_keys_and_of_retained_his
     assert_eq!(db.count(prefix("")).await, Ok(128));
 }
 
-/// Starts a node on a file system in `dir` with so many free bytes. The caller must drop the cluster before the disk.
+/// Starts a node on a new file system in `dir` that has `free_bytes` of free space. Returns `None` if file systems
+/// cannot be mounted. The caller must drop the cluster before the disk.
 async fn node_on_small_disk(dir: &Path, free_bytes: u64) -> Option<(Disk, Bed)> {
     if !Disk::is_available(dir) {
         eprintln!("SKIPPED: mounting a file system needs root");

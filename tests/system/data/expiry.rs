@@ -1,4 +1,4 @@
-//! TTLs and leases.
+//! Tests TTLs and leases.
 
 use super::watch::next;
 use super::{cli, cluster, done, rest};

@@ -1,4 +1,4 @@
-//! Locks and elections.
+//! Tests locks and elections.
 
 use super::watch::next;
 use super::{Protection, Running, cli, client_at, cluster, cluster_with, done, rest};
@@ -21,11 +21,11 @@ async fn a_lock_goes_to_the_next_one_and_its_token_fences_the_last() {
     let refused =
         rest(&bed.cluster.nodes[0], Method::POST, "/v1/locks/leader", r#"{"ttl_ms": 5000, "wait_ms": 50}"#).await;
     assert_eq!(refused.status, 412, "{refused:?}");
-    // LEASE-5: the same program, come back within its TTL, waits like any other.
+    // LEASE-5: a program that restarts within its TTL waits like any other candidate.
     let again = other.lease(PATIENCE).await.unwrap();
     let (new, holder) = tokio::join!(other.campaign("leader", "second", &again, None), async {
         while db.holders("leader").await.unwrap().items.len() < 2 {}
-        // The node at which the other one waits.
+        // Kill the node on which the second candidate is waiting.
         bed.cluster.nodes[1].kill9().unwrap();
         drop(lease);
         db.next_holder("leader", old.token()).await
@@ -43,7 +43,7 @@ async fn a_command_runs_under_a_lock_and_ends_with_it() {
     let (bed, _) = cluster(1, "").await;
     let node = &bed.cluster.nodes[0];
     assert_eq!(cli(node, &["lock", "job", "--", "sh", "-c", "exit 7"]).0, 7);
-    // Its output stays open as long as the shell's child lives.
+    // The command's stdout stays open for as long as the shell's child is running.
     let script = "echo $MAREEDB_LOCK_KEY; sleep 600; echo too late";
     let mut holder = Running::start(Command::new(cli_path()).args(["lock", "job", "--", "sh", "-c", script]), &bed);
     let key = holder.line();
@@ -51,8 +51,9 @@ async fn a_command_runs_under_a_lock_and_ends_with_it() {
     assert!(code == 1 && text.contains(&key), "{text}");
     done(node, &["del", &key]);
     assert_eq!(holder.end(), (Vec::new(), Some(14)));
-    // A signal ends the shell only. The lock is held until its child has ended, too.
-    // So is a process that the child leaves behind after the signal. The key is printed where the trap is no longer set.
+    // A signal terminates only the shell. The lock is held until the shell's child has also exited, and so has any
+    // process that the child leaves behind after the signal. The key is printed from a subshell, where the trap is not
+    // set.
     let script = "sh -c 'trap \"echo ending; read _ < $0; echo ended; trap - TERM; sleep 600 & exit\" TERM; (echo $MAREEDB_LOCK_KEY; exec sleep 600) & wait' $0; echo too late";
     let dir = tempfile::tempdir().unwrap();
     let fifo = dir.path().join("fifo");
@@ -65,18 +66,19 @@ async fn a_command_runs_under_a_lock_and_ends_with_it() {
     assert!(cli(node, &["lock", "job", "--wait", "300ms", "--", "true"]).1.contains(&key));
     std::fs::write(&fifo, "\n").unwrap();
     assert_eq!(holder.end(), (vec!["ended".into()], Some(143)));
-    // An orphan is reaped, and a signal that nohup ignores stays so.
+    // Orphaned processes are reaped, and a signal that nohup ignores remains ignored.
     let script = "pid=$(sh -c 'sleep 600 >&- & echo $!'); kill $pid; while kill -0 $pid 2>&-; do :; done; kill -HUP $PPID $$; echo alive";
     let mut holder =
         Running::start(Command::new("nohup").arg(cli_path()).args(["lock", "job", "--", "sh", "-c", script]), &bed);
     assert_eq!(holder.end(), (vec!["alive".into()], Some(0)));
-    // A key of a program is none of the lock.
+    // An application key under the lock's prefix is not part of the lock.
     done(node, &["put", "job/0", "the first job"]);
     let token = done(node, &["lock", "job", "--wait", "0", "--", "sh", "-c", "echo $MAREEDB_LOCK_TOKEN"]);
     assert!(token.trim().parse::<u64>().is_ok(), "{token}");
 }
 
-/// A program holds a lock, dies, and comes back within its TTL, while another one waits. Returns what the checker says.
+/// Simulates a lock holder that crashes and restarts within its TTL while another program competes for the lock.
+/// Returns the checker's report.
 async fn come_back(db: &Client, name: &str) -> Report {
     let began = Instant::now();
     let now_ns = || u64::try_from(began.elapsed().as_nanos()).unwrap();
@@ -91,7 +93,7 @@ async fn come_back(db: &Client, name: &str) -> Report {
     db.campaign(name, "program", &first, None).await.unwrap();
     let back = db.campaign(name, "program", &again, Some(Duration::ZERO)).await;
     let mut holds = Vec::from_iter(back.as_ref().map(hold));
-    // Its old lease ends.
+    // Revoke the lease from before the restart.
     first.revoke().await.unwrap();
     holds.push(hold(&db.campaign(name, "other", &other, None).await.unwrap()));
     if back.is_ok() && !again.is_lost() {
@@ -122,7 +124,7 @@ async fn a_request_whose_client_has_gone_leaves_the_queue() {
         drop(stream);
         assert!(next(&mut queue).await[0].item.is_none());
     }
-    // But not when it was repeated meanwhile, by a request that waits for longer.
+    // A request stays in the queue if it has since been retried with a longer wait.
     let short = Some(Duration::from_secs(2));
     let (gone, held) = tokio::join!(
         async {
@@ -140,7 +142,7 @@ async fn a_request_whose_client_has_gone_leaves_the_queue() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn lease_7_one_holder_passes_the_fence_whatever_writes_the_key_of_the_lock() {
-    // Each renewal of these leases has more time than the node allows.
+    // The time available for each renewal of these leases exceeds the node's maximum timeout.
     let (bed, db) = cluster_with(Protection::Users, 1, "[limits]\ntimeout_ms_max = 5000\n").await;
     let (node, dir) = (&bed.cluster.nodes[0], tempfile::tempdir().unwrap());
     let passes = async |lock: &Lock| db.txn().when(lock.is_held()).put("fenced", "v").await.unwrap().succeeded;
@@ -151,19 +153,19 @@ async fn lease_7_one_holder_passes_the_fence_whatever_writes_the_key_of_the_lock
 
     let file = dir.path().join("keys.jsonl").display().to_string();
     done(node, &["export", &file]);
-    assert!(done(node, &["import", &file]).contains("1 keys were left as they are"));
+    assert!(done(node, &["import", &file]).contains("1 keys were left unchanged"));
     assert!(passes(&old).await && try_lock(&second).await.is_err());
 
     db.put(old.key(), "without its lease").await.unwrap();
     let new = try_lock(&second).await.unwrap();
     assert!(!passes(&old).await && passes(&new).await);
-    assert!(try_lock(&first).await.is_err(), "the key that comes back is behind the holder");
+    assert!(try_lock(&first).await.is_err(), "the re-created key should queue behind the holder");
 
     let mut leases = Vec::new();
     for name in ["a", "a", "b"] {
         let (path, key) = (format!("/v1/locks/{name}?ttl_ms=60000"), [("idempotency-key", "once")]);
         let held = node.client().request(Method::POST, &path, &key, "".into(), PATIENCE).await.unwrap();
-        leases.push(held.json()["lease"].as_str().expect("a lease").to_owned());
+        leases.push(held.json()["lease"].as_str().expect("the response should have a lease").to_owned());
     }
     assert!(leases[0] == leases[1] && leases[1] != leases[2], "{leases:?}");
 }

@@ -1,4 +1,4 @@
-//! What programs expect of their data, on real nodes: watches, expiry, locks, the past, backups, and the example programs.
+//! Tests the data features on real nodes: watches, expiry, locks, historical reads, backups and the example programs.
 
 mod backup;
 mod disk_space;
@@ -22,7 +22,7 @@ use std::io::{BufRead, BufReader};
 use std::process::{Child, Command, Stdio};
 use std::sync::mpsc;
 
-/// A healthy cluster that has all operations, and a client of all its nodes.
+/// Starts a cluster and waits until it is healthy and supports all operations. Also returns a client for all its nodes.
 async fn cluster(nodes: u8, config: &str) -> (Bed, Client) {
     cluster_with(Protection::Open, nodes, config).await
 }
@@ -34,7 +34,7 @@ async fn cluster_with(protection: Protection, nodes: u8, config: &str) -> (Bed, 
     (bed, client)
 }
 
-/// A client of all nodes that asks this one first.
+/// Returns a client for all nodes that tries the node at `index` first.
 fn client_at(bed: &Bed, at: usize) -> Client {
     let nodes = &bed.cluster.nodes;
     let (endpoints, security) = (nodes.iter().map(Node::grpc).collect(), tls::security(nodes[at].rest()));
@@ -45,7 +45,7 @@ async fn rest(node: &Node, method: Method, path: &str, body: &str) -> Response {
     node.client().request(method, path, &[], body.to_owned().into(), PATIENCE).await.unwrap()
 }
 
-/// Kills each daemon of a node, and then the node, which is started again. `between` is awaited after each kill.
+/// Kills each daemon of a node in turn, then kills and restarts the whole node. Awaits `between` after each kill.
 async fn kill_all_of(cluster: &mut Cluster, at: usize, mut between: impl AsyncFnMut()) {
     for daemon in DAEMONS {
         let pid = cluster.nodes[at].signal_daemon(daemon, Signal::SIGKILL).unwrap();
@@ -58,7 +58,7 @@ async fn kill_all_of(cluster: &mut Cluster, at: usize, mut between: impl AsyncFn
     cluster.await_healthy(PATIENCE).await.unwrap();
 }
 
-/// A program whose lines are read as they come. It is killed when this is dropped.
+/// A child process whose output is read line by line. The process is killed on drop.
 struct Running {
     child: Child,
     lines: mpsc::Receiver<String>,
@@ -80,13 +80,13 @@ impl Running {
     }
 
     fn line(&self) -> String {
-        self.lines.recv_timeout(PATIENCE).expect("a line")
+        self.lines.recv_timeout(PATIENCE).expect("the process should print a line")
     }
 
-    /// Its other lines, and its exit code.
+    /// Waits for the process to exit, and returns its remaining output lines and its exit code.
     fn end(&mut self) -> (Vec<String>, Option<i32>) {
         let rest = std::iter::from_fn(|| match self.lines.recv_timeout(PATIENCE) {
-            Err(mpsc::RecvTimeoutError::Timeout) => panic!("it does not end"),
+            Err(mpsc::RecvTimeoutError::Timeout) => panic!("timed out waiting for the process to exit"),
             line => line.ok(),
         });
         (rest.collect(), self.child.wait().unwrap().code())

@@ -1,4 +1,4 @@
-//! Reads by time, history by prefix, and ranges: counted, sorted, deleted.
+//! Tests reads at a past time, per-prefix retention, and counting, sorting and deleting ranges.
 
 use super::{cluster, done, rest};
 use http::Method;
@@ -16,7 +16,7 @@ async fn the_past_is_read_by_the_clock_and_kept_longer_by_prefix() {
     done(node, &["retention", "kept/", "30d"]);
     let first = db.txn().put("kept/a", "old").put("other", "old").await.unwrap().revision;
     let then = time::show(time::of_revision(first));
-    // Nothing was written since: the answer has to last all the same.
+    // Nothing has been written since that time, but the result must still be repeatable.
     assert_eq!(done(node, &["get", "other", "--at", &then]), "old");
     db.txn().put("kept/a", "new").put("other", "new").await.unwrap();
     let txn = json!({"success": [{"get": {"key": "other", "at": then}}, {"delete": {"key": "kept/a"}}, {"get": {"key": "other"}}]});

@@ -1,4 +1,5 @@
-//! The programs of `lib/examples/` and of docs/clients.md, while daemons, nodes and the programs themselves are killed.
+//! Runs the programs in `lib/examples/` and docs/clients.md while daemons, nodes and the programs themselves are
+//! killed.
 
 use super::watch::next;
 use super::{Running, cluster, kill_all_of};
@@ -11,7 +12,7 @@ fn start(program: &Path, arguments: &str, bed: &Bed) -> Running {
     Running::start(Command::new(program).args(arguments.split(' ')), bed)
 }
 
-/// Runs a program to its end, and returns its one line.
+/// Runs a program to completion and returns its single line of output.
 fn run(program: &Path, arguments: &str, endpoints: &str) -> String {
     let output = Command::new(program).args(arguments.split(' ')).env("MAREEDB_ENDPOINT", endpoints).output().unwrap();
     assert!(output.status.success(), "{arguments}: {output:?}");
@@ -42,7 +43,7 @@ fn each_job_is_done_once_and_that_of_a_dead_worker_comes_back() {
         };
         kill_all_of(&mut bed.cluster, leader, add).await;
         for _ in 0..count {
-            assert_eq!(next(&mut watch).await[0].item.as_ref().unwrap().version, 1, "a job is done twice");
+            assert_eq!(next(&mut watch).await[0].item.as_ref().unwrap().version, 1, "a job was completed twice");
         }
         assert_eq!(db.count(prefix("jobs/")).await, Ok(count));
     });
@@ -63,7 +64,7 @@ fn services_see_each_change_of_their_settings_whole() {
             let revision = run(&settings, &format!("set common/n={number} web/n={number} mail/n={number}"), &all);
             assert_eq!(web.line(), format!("{revision} common/n={number} web/n={number}"));
         };
-        // The node that the service asks first.
+        // The service connects to node 0 first.
         kill_all_of(&mut bed.cluster, 0, set).await;
         assert!(
             run(&settings, &format!("at {}", time::show(time::of_revision(first))), &all)
@@ -100,7 +101,8 @@ fn no_seat_is_sold_twice_and_a_hold_ends() {
     });
 }
 
-/// The program of docs/clients.md in a language; `None`: that is not installed.
+/// Returns a command that runs the `language` example from docs/clients.md, or `None` if its toolchain is not
+/// installed.
 fn from_the_manual(language: &str, dir: &Path) -> Option<Command> {
     let page = std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/clients.md")).unwrap();
     let code = page.split(&format!("```{language}\n")).nth(1).and_then(|rest| rest.split("```").next()).unwrap();
@@ -124,7 +126,7 @@ fn the_programs_of_the_manual_miss_no_change() {
         let (mut bed, db) = cluster(3, "").await;
         for language in ["python", "go"] {
             let Some(mut command) = from_the_manual(language, dir.path()) else {
-                eprintln!("SKIPPED the program in {language}: that is not installed");
+                eprintln!("SKIPPED the {language} example: the toolchain is not installed");
                 continue;
             };
             let mut program = Running::start(

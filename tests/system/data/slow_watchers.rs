@@ -1,4 +1,4 @@
-//! Watches that are not read, and watches at a node that is not up to date.
+//! Tests unread watches, and watches on a node that is not up to date.
 
 use super::watch::next;
 use super::{cluster, rest};
@@ -10,7 +10,7 @@ use std::time::Duration;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpSocket, TcpStream};
 
-/// Opens a watch over REST, and reads nothing but the beginning of its response.
+/// Opens a watch over REST and reads only the start of the response.
 async fn unread_watch(node: &Node, key: &str) -> TcpStream {
     let socket = TcpSocket::new_v4().unwrap();
     socket.set_recv_buffer_size(4096).unwrap();
@@ -24,7 +24,8 @@ async fn unread_watch(node: &Node, key: &str) -> TcpStream {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn watch_8_watches_that_are_not_read_give_way_to_others_and_never_hold_up_requests() {
-    // So the budgets are small. No client is given up for its slowness alone within the test's time.
+    // These limits keep the memory budgets small. The timeout is long enough that no client is disconnected during the
+    // test merely for being slow.
     let limits = "[limits]\nvalue_bytes_max = 262144\nrequest_bytes_max = 300000\ntimeout_ms_max = 140000\n";
     let (bed, db) = cluster(1, limits).await;
     let (node, value) = (&bed.cluster.nodes[0], vec![b'x'; 250_000]);
@@ -32,7 +33,7 @@ async fn watch_8_watches_that_are_not_read_give_way_to_others_and_never_hold_up_
     for _ in 0..70 {
         unread.push(unread_watch(node, "large").await);
     }
-    // These fill their windows, and share a connection with the one that is read.
+    // These watches fill their flow-control windows, and share a connection with the active watch.
     let mut paused = Vec::new();
     for _ in 0..10 {
         paused.push(db.watch(key("large")).await.unwrap());
@@ -49,10 +50,10 @@ async fn watch_8_watches_that_are_not_read_give_way_to_others_and_never_hold_up_
         let watches = String::from_utf8_lossy(&metrics)
             .lines()
             .find_map(|line| line.strip_prefix("mareedb_watches ")?.parse().ok());
-        (watches < Some(81_u32)).then_some(()).ok_or("no watch was ended".into())
+        (watches < Some(81_u32)).then_some(()).ok_or("no watch was closed".into())
     })
     .await;
-    // A watch that was ended resumes without a gap.
+    // A watch that the node has closed resumes without a gap.
     for version in 1..=6 {
         assert_eq!(next(&mut paused[0]).await[0].item.as_ref().unwrap().version, version);
     }
@@ -66,13 +67,13 @@ async fn a_node_without_a_quorum_begins_a_watch_as_stale_and_takes_no_revision_t
     let from = |from_revision| v1::WatchRequest { ranges: vec![key("k")], from_revision, ..Default::default() };
     let mut before = alone.watch_by(from(revision)).await.unwrap();
     bed.cluster.nodes[1..].iter_mut().for_each(|node| node.kill9().unwrap());
-    let future = alone.watch_by(from(revision * 2)).await.err().expect("it is rejected");
+    let future = alone.watch_by(from(revision * 2)).await.err().expect("a watch from a future revision should be rejected");
     assert!(future.is_temporary(), "{future}");
     assert!(matches!(before.next().await, Ok(Event::Interrupted(_))));
     drop(before);
     until(async || {
         let metrics = rest(&bed.cluster.nodes[0], Method::GET, "/metrics", "").await.body;
-        String::from_utf8_lossy(&metrics).contains("mareedb_watches 0").then_some(()).ok_or("a watch is open".into())
+        String::from_utf8_lossy(&metrics).contains("mareedb_watches 0").then_some(()).ok_or("a watch is still open".into())
     })
     .await;
     let mut new = alone.watch_by(from(revision)).await.unwrap();

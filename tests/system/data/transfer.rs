@@ -1,4 +1,4 @@
-//! Export and import.
+//! Tests export and import.
 
 use super::{Running, cli, cluster, done};
 use crate::support::{PATIENCE, await_healthy, block_on, stop};
@@ -38,15 +38,15 @@ async fn what_is_exported_is_imported_and_a_broken_line_imports_nothing() {
         assert_eq!(done(node, &["import", file]), "imported 7 keys\n");
         assert_eq!(contents(&db).await, expected, "{name}");
     }
-    // A key of the past whose lease has ended does not come back for good.
+    // Importing a historical export must not permanently restore a key whose lease has been revoked.
     let lease = db.lease(PATIENCE).await.unwrap();
     let at = time::of_revision(db.put("leased", "").lease(&lease).await.unwrap());
     while time::of_revision(db.put("timed", "").ttl(PATIENCE).await.unwrap()) == at {}
     lease.revoke().await.unwrap();
     let path = dir.path().join("past.csv");
     done(node, &["export", path.to_str().unwrap(), "--prefix", "leased", "--at", &time::show(at)]);
-    assert!(done(node, &["import", path.to_str().unwrap()]).contains("1 had expired"));
-    // What only the cluster refuses is found first, too.
+    assert!(done(node, &["import", path.to_str().unwrap()]).contains("skipped 1 that had expired"));
+    // A line that violates only the cluster's limits is also detected before anything is imported.
     let path = dir.path().join("long.csv");
     std::fs::write(&path, format!("key,value\nnew,1\n{},2\n", "k".repeat(5_000))).unwrap();
     let (code, text) = cli(node, &["import", path.to_str().unwrap()]);
@@ -77,7 +77,7 @@ async fn an_export_has_the_time_that_is_left_after_a_stop() {
 #[test]
 fn the_keys_of_an_etcd_are_imported() {
     if Command::new("etcd").arg("--version").output().is_err() {
-        return eprintln!("SKIPPED the_keys_of_an_etcd_are_imported: there is no etcd");
+        return eprintln!("SKIPPED keys_are_imported_from_etcd: etcd is not installed");
     }
     block_on(async {
         let (dir, (bed, db)) = (tempfile::tempdir().unwrap(), cluster(1, "").await);
@@ -94,7 +94,7 @@ fn the_keys_of_an_etcd_are_imported() {
             ("/v3/kv/put", r#"{"key": "Yg==", "value": "dg==", "lease": 7}"#),
         ] {
             while !http.request(Method::POST, path, &[], body.into(), PATIENCE).await.is_ok_and(|it| it.status == 200) {
-                assert!(Instant::now() < end, "etcd does not answer {path}");
+                assert!(Instant::now() < end, "the etcd request {path} did not succeed in time");
                 tokio::time::sleep(Duration::from_millis(50)).await;
             }
         }

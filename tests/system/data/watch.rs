@@ -1,4 +1,4 @@
-//! Watches over gRPC, REST and the command line.
+//! Tests watches over gRPC, REST and the CLI.
 
 use super::{Running, client_at, cluster, kill_all_of, rest};
 use crate::support::{PATIENCE, cli_path};
@@ -12,10 +12,10 @@ use tokio::net::TcpStream;
 use tokio::time::timeout;
 
 pub async fn next(watch: &mut Watch) -> Vec<v1::Change> {
-    timeout(PATIENCE, watch.changes()).await.expect("a change").unwrap()
+    timeout(PATIENCE, watch.changes()).await.expect("timed out waiting for a change").unwrap()
 }
 
-/// Server-sent events, over HTTP/1.0, which has no chunks.
+/// A stream of server-sent events. It uses HTTP/1.0 to avoid chunked encoding.
 struct Events(BufReader<TcpStream>);
 
 impl Events {
@@ -28,7 +28,7 @@ impl Events {
         Events(BufReader::new(stream))
     }
 
-    /// Name, id and data of the next event.
+    /// Returns the name, id and data of the next event.
     async fn next(&mut self) -> (String, String, Value) {
         let (mut name, mut id) = (String::new(), String::new());
         loop {
@@ -82,7 +82,7 @@ async fn no_change_is_missed_when_daemons_nodes_and_leaders_die() {
         assert!(command.line().ends_with(&format!("\t{revision}\tput\ta/1\t{number}")));
     }
     assert_eq!(command.child.try_wait().unwrap(), None);
-    // A node without a quorum says so.
+    // A node that loses its quorum notifies its watchers.
     let mut alone = mareedb_client::Client::from(Connection::new(vec![bed.cluster.nodes[0].grpc()], PATIENCE))
         .watch(key("b"))
         .await
@@ -109,7 +109,7 @@ async fn events_go_on_from_their_id_and_who_is_too_late_is_told() {
     assert_eq!(again.next().await.1, id);
     let deletion = again.next().await.2["changes"][0].clone();
     assert_eq!((&deletion["kind"], &deletion["previous"]["value"]), (&"delete".into(), &"x".into()));
-    // WATCH-1: an idle watch does not fall out of the history, and an old revision does.
+    // WATCH-1: an idle watch stays within the retained history, while an old revision is compacted.
     let late = format!("/v1/kv/a1?revision={from}");
     while rest(node, Method::GET, &late, "").await.status != 410 {
         db.put("other", "").await.unwrap();
@@ -139,7 +139,7 @@ async fn large_transactions_come_whole_and_a_reader_that_stops_holds_up_nobody()
         db.connection().call(Repeat::Read, async |channel, _| Connection::kv(channel).watch(request.clone()).await);
     let mut raw = raw.await.unwrap().into_inner();
     let value = vec![b'v'; 900_000];
-    // More than the shared buffer holds.
+    // Write more than the shared buffer holds.
     for _ in 0..8 {
         db.txn().put("a", &value).put("b", &value).await.unwrap();
         assert_eq!(next(&mut quick).await.len(), 2);
@@ -160,7 +160,8 @@ async fn large_transactions_come_whole_and_a_reader_that_stops_holds_up_nobody()
 async fn watches_that_stop_reading_far_behind_hold_up_no_other_one_there() {
     let (bed, db) = cluster(1, "").await;
     let from_revision = db.put("first", "").await.unwrap();
-    // More than a client's window, in messages so small that a server asks for the next before it sends one.
+    // Write more than a client's flow-control window holds, in messages so small that the server polls for the next one
+    // before it sends any.
     let writes = 400;
     futures::future::try_join_all((0..writes).map(async |number| db.put(format!("k/{number}"), vec![0; 13_000]).await))
         .await

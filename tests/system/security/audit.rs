@@ -1,4 +1,4 @@
-//! The audit log.
+//! Tests the audit log.
 
 use super::*;
 use crate::support::{bed, healthy};
@@ -7,7 +7,7 @@ use serde_json::Value;
 use std::fs;
 use std::path::Path;
 
-/// Waits for a line with these values, and returns all lines.
+/// Waits for an audit log line whose fields contain the `expected` values, and returns all lines.
 async fn await_line(file: &Path, wanted: &[(&str, &str)]) -> Vec<Value> {
     until(async || {
         let text = fs::read_to_string(file).unwrap_or_default();
@@ -50,7 +50,7 @@ async fn acts_refusals_and_chosen_keys_are_logged_and_strict_nodes_do_nothing_un
 
     fs::rename(&logs, &moved).unwrap();
     anna.put("pay/waits", "v").await.unwrap();
-    until_says(node, "node status", "The audit log is not written").await;
+    until_says(node, "node status", "The audit log is not being written").await;
     let refused = anna.with_timeout(Duration::from_secs(1)).put("pay/refused", "v").await.unwrap_err();
     assert_eq!(refused.code(), Some(ErrorCode::NotReady), "{refused}");
     anna.put("other/k", "v").await.unwrap();

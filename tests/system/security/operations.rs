@@ -1,4 +1,4 @@
-//! The commands of an operator, in a cluster with TLS and users.
+//! Tests operator commands in a cluster that requires TLS and authentication.
 
 use super::*;
 use crate::cluster::members::{await_members, found, with_spares};
@@ -29,7 +29,7 @@ async fn members_change_and_data_is_moved_with_tls_and_users_on() {
     }
     assert_eq!(done(third, &["get", "k"]).trim(), "v");
 
-    // ACCESS-3: the new node's own setting would let it serve without TLS.
+    // ACCESS-3: the new node must require TLS, although its own setting allows plaintext.
     ca.install(fourth, "permissive", &[]).unwrap();
     fourth.start().unwrap();
     let both = Connection::secured(
@@ -56,7 +56,7 @@ async fn members_change_and_data_is_moved_with_tls_and_users_on() {
     let revision = client_of(fourth).put("k", "later").await.unwrap();
     assert_eq!(watch.changes().await.unwrap()[0].revision, revision);
     let plain = client(fourth, Security::default()).get("k").await.unwrap_err();
-    assert!(plain.to_string().contains("only TLS"), "{plain}");
+    assert!(plain.to_string().contains("requires TLS"), "{plain}");
     until_says(first, "cluster status", "node4 does not require TLS").await;
     stop(third);
     assert!(root(fourth, "cluster remove-node node4").contains("node4 removed. Cluster: 2 nodes."));
@@ -73,14 +73,14 @@ async fn a_closed_cluster_is_recovered_only_when_the_others_are_gone() {
     let id = first.get_json("/v1/cluster").await.unwrap()["cluster_id"].as_str().unwrap().to_owned();
     stop(third);
     let apply = run_recover(third, &["apply", "--cluster", &id, "--assume-lost"]);
-    assert!(String::from_utf8_lossy(&apply.stderr).contains("serve this cluster"), "{apply:?}");
+    assert!(String::from_utf8_lossy(&apply.stderr).contains("are still serving this cluster"), "{apply:?}");
     [first, second].into_iter().for_each(|node| node.kill9().unwrap());
     recover(third);
     assert_eq!(client_of(third).get("k").await.unwrap().unwrap().value, "v");
     assert_eq!(code(client(third, anonymous(third)).get("k").await), UNKNOWN);
 }
 
-/// TLS without credentials.
+/// Returns client settings that use TLS without credentials.
 fn anonymous(node: &Node) -> Security {
     Security::new(&Credentials { token: None, ..mareedb_testbed::tls::credentials(node) }).unwrap()
 }

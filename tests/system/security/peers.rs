@@ -1,4 +1,4 @@
-//! Who is taken for a node, and who for a member.
+//! Tests how peers are authenticated as nodes and authorised as members.
 
 use super::*;
 use crate::support::peer::{Peer, stranger};
@@ -14,7 +14,7 @@ use mareedb_tls::{NodeTls, PEER_PROTOCOL};
 use tokio::io::AsyncReadExt;
 use tokio_util::codec::Framed;
 
-/// Opens a stream with the file of `holder`, for a protocol, as the node `identity`.
+/// Opens a peer stream that presents the certificate of `holder`, negotiates `protocol` and claims to be `identity`.
 async fn open(
     node: &Node,
     ca: &Authority,
@@ -27,7 +27,7 @@ async fn open(
     Peer::open(stream.map_err(|error| error.to_string())?, identity.clone()).await
 }
 
-/// Whether the node's consensus has got a call, whether it leads or not.
+/// Returns whether a call reached the node's consensusd, regardless of whether the node is the leader.
 fn is_served(reply: Option<&Reply>) -> bool {
     !matches!(reply, None | Some(Reply::Index(Err(ConsensusError::NotReady))))
 }
@@ -49,12 +49,12 @@ async fn sec_4_only_a_member_with_its_own_certificate_is_served_as_a_node() {
     let config = std::fs::read_to_string(&fourth.config).unwrap();
     std::fs::write(&fourth.config, config.replace("required", "off")).unwrap();
     fourth.start().unwrap();
-    until_says(&fourth, "cluster status", "TLS fails between node4 and").await;
+    until_says(&fourth, "cluster status", "its TLS connection with node4 is failing").await;
     stop(&mut fourth);
     std::fs::write(&fourth.config, config).unwrap();
     fourth.start().unwrap();
     root(node, &format!("cluster add-node {}", fourth.peer_addr()));
-    // It has the users before it has any key to serve.
+    // The new member receives the users before it has any keys to serve.
     fails(&mut command(&fourth, "get k --stale"), "UNAUTHENTICATED");
     let identity = open(&fourth, &ca, "node1", PEER_PROTOCOL, &stranger("node1")).await.unwrap().identity;
     let mut stream = open(node, &ca, "node4", PEER_PROTOCOL, &identity).await.unwrap();
@@ -70,22 +70,23 @@ async fn sec_4_only_a_member_with_its_own_certificate_is_served_as_a_node() {
     }
     let plain = tokio::net::TcpStream::connect(node.grpc()).await.unwrap();
     assert!(Peer::open(plain, identity.clone()).await.err().unwrap().contains("TLS"));
-    // A node's certificate is no user's.
+    // A node certificate does not authenticate a user.
     fails(command(node, "get k --cert").arg(ca.file("own")), "UNAUTHENTICATED");
 
     let sha256 = read_pem_file(&ca.file("own")).unwrap().0.certificate().unwrap().fingerprint.clone();
-    fails(&mut command(node, &format!("cert refuse {sha256}")), "node4 runs with that certificate");
+    fails(&mut command(node, &format!("cert refuse {sha256}")), "the certificate is in use by member node4");
     root(node, "cluster remove-node node4");
     until(async || {
-        (!is_served(stream.call(call()).await.as_ref())).then_some(()).ok_or("a removed node is served".into())
+        (!is_served(stream.call(call()).await.as_ref())).then_some(()).ok_or("the removed node is still served".into())
     })
     .await;
     root(node, &format!("cert refuse {sha256}"));
     assert!(stream.call(Call::Clock).await.is_none());
-    assert!(open(node, &ca, "own", PEER_PROTOCOL, &identity).await.err().unwrap().contains("is refused"));
+    assert!(open(node, &ca, "own", PEER_PROTOCOL, &identity).await.err().unwrap().contains("list of refused certificates"));
 }
 
-/// Answers each node that dials an address with this frame, under the certificate of `holder`. Completes after some of them.
+/// Listens on `addr` with the certificate of `holder`, and sends `response` to each node that connects. Returns after
+/// 20 responses.
 async fn answer_at(addr: &str, ca: &Authority, holder: &str, answer: Frame) {
     let file = read_pem_file(&ca.file(holder)).unwrap().0;
     let tls = NodeTls::new(&file, None, "mareedb", holder, std::time::UNIX_EPOCH.elapsed().unwrap().as_secs()).unwrap();
@@ -93,7 +94,7 @@ async fn answer_at(addr: &str, ca: &Authority, holder: &str, answer: Frame) {
         (tokio::net::TcpListener::bind(addr).await.unwrap(), tokio_rustls::TlsAcceptor::from(tls.peers));
     let mut answered = Vec::new();
     while answered.len() < 20 {
-        let accepted = tokio::time::timeout(PATIENCE, listener.accept()).await.expect("the members dial again");
+        let accepted = tokio::time::timeout(PATIENCE, listener.accept()).await.expect("the members should reconnect");
         let Ok(mut stream) = acceptor.accept(accepted.unwrap().0).await else {
             continue;
         };
@@ -122,6 +123,6 @@ async fn sec_4_another_node_at_a_members_address_gets_nothing_and_stops_nobody()
     answer_at(&addr, &ca, "node4", Frame::Reject("RECOVERED: it goes on without you".into())).await;
     for node in &bed.cluster.nodes[..2] {
         root(node, "put k v");
-        assert!(std::fs::read_to_string(&node.log).unwrap().contains("node3 shows the certificate of node4"));
+        assert!(std::fs::read_to_string(&node.log).unwrap().contains("node3 presented a certificate that belongs to node4"));
     }
 }

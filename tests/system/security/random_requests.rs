@@ -1,4 +1,4 @@
-//! ACCESS-5: random requests of a user with few permissions never return or change a key beyond them.
+//! ACCESS-5: random requests from a restricted user never return or change a key outside that user's permissions.
 
 use super::*;
 use bytes::Bytes;
@@ -11,7 +11,8 @@ use v1::op::{self, Op};
 
 const SEED: u64 = 53;
 const REQUESTS: usize = 1_500;
-/// The user may read `r/` and write `w/`. The value of each other key is this, and so shows in any response that has one.
+/// The value of every key that the user may not read, which makes a leak visible in any response. The user may read
+/// `r/` and write `w/`.
 const SECRET: &str = "SECRET";
 /// Keys just before, within and after both prefixes.
 const KEYS: [&str; 14] = ["a", "r", "r.", "r/", "r/1", "r/2", "r/3", "r0", "s", "w", "w/1", "w/2", "w0", "z"];
@@ -24,14 +25,14 @@ struct Requests {
     random: Random,
     /// Revisions that can be read.
     revisions: [u64; 2],
-    /// The user's own lease, and somebody else's.
+    /// The user's own lease and another user's lease.
     leases: [u64; 2],
-    /// Page tokens of earlier lists, of any range and order.
+    /// Page tokens from earlier list requests, with any range and order.
     tokens: Vec<String>,
 }
 
 impl Requests {
-    /// Mostly a key that is allowed, so that many requests pass the check.
+    /// Picks a random key. Most keys are permitted, so that many requests pass the permission check.
     fn key(&mut self) -> Bytes {
         let others = ["", "\0", "\u{10ffff}", "w/new", "r/2\0"];
         let choices: &[&'static str] = match self.random.below(4) {
@@ -103,7 +104,7 @@ impl Requests {
         v1::Op { op: Some(op) }
     }
 
-    /// Lists over REST, and returns the response if it is a success.
+    /// Sends a random list request over REST, and returns the response if it succeeds.
     async fn rest_list(&mut self, node: &Node) -> Option<String> {
         let v1::RangeRequest { start, end, prefix, order, .. } = self.list();
         let order = ["key", "key_descending", "newest", "oldest"][usize::try_from(order).unwrap()];
@@ -121,7 +122,7 @@ impl Requests {
         Some(format!("{path}: {page}"))
     }
 
-    /// Sends one request. Returns its kind, and its response as text if it is a success.
+    /// Sends a random request. Returns its kind and, if it succeeds, the response as text.
     async fn send(&mut self, node: &Node, db: &Client) -> (u64, Option<String>) {
         let (kind, key, lease) = (self.random.below(12), self.key(), self.lease());
         macro_rules! call {
@@ -223,7 +224,7 @@ async fn access_5_no_request_returns_or_changes_a_key_beyond_the_permitted_range
     let mut served = std::collections::BTreeSet::new();
     for number in 0..REQUESTS {
         if number == REQUESTS / 2 {
-            // From here on a list may be read in several partitions.
+            // From here on, a list request may span several partitions.
             root(node, "partition split r/2");
             root(node, "partition split s");
         }

@@ -1,4 +1,4 @@
-//! What outlives its request is checked again when permissions change (ACCESS-2).
+//! Tests that leases, watches and pending requests are authorised again when permissions change (ACCESS-2).
 
 use super::*;
 use crate::support::{bed, healthy};
@@ -36,7 +36,7 @@ async fn access_8_a_lease_is_used_only_with_the_current_permission_for_its_keys(
         .try_into()
         .ok()
         .unwrap();
-    // The key that matters comes after a full page of others.
+    // Place the key under test after a full page of other keys.
     for first in [0, 100, 200] {
         let put = |number| {
             v1::op::Op::Put(v1::op::Put {
@@ -64,7 +64,7 @@ async fn access_8_a_lease_is_used_only_with_the_current_permission_for_its_keys(
         assert_eq!(denied, DENIED);
     }
 
-    // She keeps each of her own keys, and loses the one that on_expiry names.
+    // Anna retains access to each of her keys under `own/`, but loses access to the `on_expiry` target.
     root(node, "user grant anna --write own/0 --write own/1 --write own/2 --write own/3 --write own/4 --write own/5");
     root(
         node,
@@ -78,7 +78,7 @@ async fn access_8_a_lease_is_used_only_with_the_current_permission_for_its_keys(
     assert_eq!(revoke(&boss, with_key.id()).await, None);
 }
 
-/// Sends the head of a request and the first byte of its body.
+/// Sends a request's headers and the first byte of its body.
 async fn begin(node: &Node, secret: &str, request: &str, body: &[u8]) -> TcpStream {
     let mut stream = TcpStream::connect(node.rest()).await.unwrap();
     let head = format!(
@@ -116,7 +116,7 @@ async fn requests_that_wait_end_with_their_user_on_a_single_node_too() {
     let begun = futures::future::join_all(slow.map(|(request, body)| begin(node, &secret, request, body))).await;
     let idle = v1::WatchRequest { ranges: vec![prefix("pay/idle")], progress_ms: 60_000, ..Default::default() };
     let mut idle = anna.watch_by(idle).await.unwrap();
-    // Three seconds from now.
+    // This revision is three seconds in the future.
     let revision = boss.put("pay/k", "old").await.unwrap() + (3_000 << 18);
     let read = anna.get_by(v1::GetRequest {
         key: "pay/k".into(),
@@ -127,9 +127,9 @@ async fn requests_that_wait_end_with_their_user_on_a_single_node_too() {
     let (read, ()) = tokio::join!(read, async {
         anna.get("pay/k").await.unwrap();
         root(node, "user remove anna");
-        let ended = tokio::time::timeout(PATIENCE / 2, idle.changes()).await.expect("it ends before its next progress");
+        let ended = tokio::time::timeout(PATIENCE / 2, idle.changes()).await.expect("the watch should close before its next progress event");
         assert_eq!(code(ended), UNKNOWN);
-        until(async || (boss.put("pay/k", "new").await.unwrap() > revision).then_some(()).ok_or("not yet".into()))
+        until(async || (boss.put("pay/k", "new").await.unwrap() > revision).then_some(()).ok_or("the revision has not been reached".into()))
             .await;
     });
     assert_eq!(code(read), UNKNOWN);
@@ -137,7 +137,7 @@ async fn requests_that_wait_end_with_their_user_on_a_single_node_too() {
         let response = finish(stream, body).await;
         assert!(response.starts_with("HTTP/1.1 401"), "{request}: {response}");
     }
-    // The rejection reaches a client that is still sending, and a page may read it.
+    // The rejection reaches a client that is still sending, and has the CORS header that lets a web page read it.
     let large = vec![0; 1 << 20];
     let response = finish(begin(node, &secret, "PUT /v1/kv/pay/large", &large).await, &large).await;
     assert!(
@@ -158,7 +158,7 @@ async fn access_7_a_closed_node_that_cannot_read_its_users_shows_no_status() {
         response.map(|response| response.status.as_u16()).map_err(|error| error.to_string())
     };
     assert_eq!(until(async || status(node).await).await, 401);
-    // The new gatewayd learns nothing until consensusd is replaced.
+    // The new gatewayd cannot load the users until the stopped consensusd is replaced.
     node.signal_daemon("consensusd", Signal::SIGSTOP).unwrap();
     let pid = node.signal_daemon("gatewayd", Signal::SIGKILL).unwrap();
     node.await_restart("gatewayd", pid, PATIENCE).await.unwrap();

@@ -1,4 +1,5 @@
-//! The sandboxes, from inside: a debugger makes the real daemons do what an intruder would.
+//! Tests the sandboxes from the inside, using ptrace to make the real daemons issue the system calls that an intruder
+//! would.
 
 use super::*;
 use crate::support::{bed, healthy};
@@ -13,19 +14,19 @@ use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 
-/// The main thread of a daemon, stopped. It goes on when this is dropped.
+/// A daemon's main thread, stopped under ptrace. The thread resumes on drop.
 struct Inside {
     pid: Pid,
     memory: File,
     before: libc::user_regs_struct,
-    /// Where an instruction `syscall` is.
+    /// The address of a `syscall` instruction.
     gadget: u64,
-    /// The end of what is free on its stack.
+    /// The upper end of the unused part of the thread's stack.
     free: u64,
 }
 
 fn ptrace<T>(request: u32, pid: Pid, data: *mut T) -> bool {
-    // SAFETY: the requests here take no data, or registers, to which `data` then points.
+    // SAFETY: each request used here either takes no data or takes a register set, in which case `data` points to one.
     unsafe { libc::ptrace(request, pid.as_raw(), 0, data) == 0 }
 }
 
@@ -36,7 +37,7 @@ impl Inside {
         let pid = Pid::from_raw(node.daemon_pid(daemon).unwrap().cast_signed());
         assert!(ptrace(libc::PTRACE_ATTACH, pid, NOTHING));
         waitpid(pid, Some(WaitPidFlag::__WALL)).unwrap();
-        // SAFETY: registers are numbers.
+        // SAFETY: the struct contains only integers, so all zeroes is a valid value.
         let mut before: libc::user_regs_struct = unsafe { std::mem::zeroed() };
         assert!(ptrace(libc::PTRACE_GETREGS, pid, &raw mut before));
         let memory = File::options().read(true).write(true).open(format!("/proc/{pid}/mem")).unwrap();
@@ -48,7 +49,7 @@ impl Inside {
         Inside { pid, memory, before, gadget, free: (before.rsp - 1024) & !7 }
     }
 
-    /// Puts bytes into its memory, and returns their address.
+    /// Copies `bytes` and a terminating NUL onto the daemon's stack, and returns their address.
     fn put(&mut self, bytes: &[u8]) -> i64 {
         self.free -= (bytes.len() as u64 + 8) & !7;
         self.memory.write_all_at(&[bytes, &[0]].concat(), self.free).unwrap();
@@ -61,7 +62,8 @@ impl Inside {
         i32::from_le_bytes(bytes).into()
     }
 
-    /// The result of a system call, or minus its errno; `None`: the daemon was killed for it.
+    /// Executes a system call in the daemon, and returns its result or negated errno. Returns `None` if seccomp killed
+    /// the daemon.
     fn call(&self, number: i64, arguments: &[i64]) -> Option<i64> {
         let [rdi, rsi, rdx, r10, r8, r9] =
             std::array::from_fn(|at| arguments.get(at).copied().unwrap_or(0).cast_unsigned());
@@ -94,7 +96,8 @@ impl Inside {
         self.call(SYS_openat, &[libc::AT_FDCWD.into(), path, flags.into(), 0o600]).unwrap()
     }
 
-    /// The result of one operation in a new io_uring, which seccomp does not see; `None`: there is no io_uring.
+    /// Executes one operation in a new io_uring, where seccomp does not see it, and returns the result. Returns `None`
+    /// if io_uring is unavailable.
     fn by_ring(&mut self, operation: u8, fd: i64, offset: i64, address: i64) -> Option<i64> {
         let params = self.put(&[0; 120]);
         let ring = self.call(SYS_io_uring_setup, &[1, params]).filter(|ring| *ring >= 0)?;
@@ -102,7 +105,7 @@ impl Inside {
         let (rings, entries) = (map(0), map(0x1000_0000));
         let entry = [i64::from(operation) | fd << 32, offset, address].map(i64::to_le_bytes);
         self.memory.write_all_at(entry.as_flattened(), entries.cast_unsigned()).unwrap();
-        // By sq_off.tail and cq_off.cqes of io_uring_params.
+        // Offsets 44 and 100 are `sq_off.tail` and `cq_off.cqes` in `io_uring_params`.
         self.memory.write_all_at(&[1], (rings + self.word(params + 44)).cast_unsigned()).unwrap();
         assert_eq!(self.call(SYS_io_uring_enter, &[ring, 1, 1, 1]), Some(1));
         Some(self.word(rings + self.word(params + 100) + 8))
@@ -111,7 +114,7 @@ impl Inside {
 
 impl Drop for Inside {
     fn drop(&mut self) {
-        // It may be dead.
+        // Ignore failures, because the daemon may have been killed.
         ptrace(libc::PTRACE_SETREGS, self.pid, &raw mut self.before);
         ptrace(libc::PTRACE_DETACH, self.pid, NOTHING);
     }
@@ -121,7 +124,7 @@ fn errno(number: i32) -> i64 {
     -i64::from(number)
 }
 
-/// A node alone, and the kernel's version of Landlock.
+/// Starts a single-node cluster. Also returns the kernel's Landlock version.
 async fn one_node(is_boxed: bool) -> (Bed, u64) {
     let bed = bed(1, "");
     bed.cluster.nodes[0].add_setting("server", &format!("sandbox = {is_boxed}")).unwrap();
@@ -130,7 +133,7 @@ async fn one_node(is_boxed: bool) -> (Bed, u64) {
     (bed, status["security"]["landlock"].as_u64().unwrap())
 }
 
-/// Without a sandbox each of these succeeds, so the test can tell.
+/// As a control, the test also checks that every path can be opened without a sandbox.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn box_1_each_daemon_opens_only_its_own_files() {
     for is_boxed in [true, false] {
@@ -184,7 +187,7 @@ async fn box_2_no_daemon_starts_a_program_and_only_gatewayd_has_the_network() {
                 assert_eq!(inside.call(call, &[]), Some(errno(ENOSYS)), "{daemon}: call {call}");
             }
         }
-        // What older C libraries ask for.
+        // Older C libraries call `lstat`, so it must be allowed.
         let lstat = Inside::enter(node, daemon).call(libc::SYS_lstat, &[0, 0]);
         assert_eq!(lstat, Some(errno(libc::EFAULT)), "{daemon}");
         root(node, "put it serves");
@@ -203,7 +206,7 @@ async fn box_2_no_daemon_starts_a_program_and_only_gatewayd_has_the_network() {
     assert_eq!(root(node, "node status").matches("SIGSYS").count(), 3);
 }
 
-/// As on a kernel on which storaged can connect to it through io_uring.
+/// The sandbox is disabled to simulate a kernel on which storaged can connect to the admin socket through io_uring.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn box_3_a_daemon_is_no_admin_at_the_socket() {
     let (bed, _) = one_node(false).await;

@@ -1,4 +1,4 @@
-//! The way to TLS, renewal, expiry, and other people's clients.
+//! Tests the migration to TLS, certificate renewal and expiry, and third-party clients.
 
 use super::*;
 use crate::support::{bed, block_on, healthy, plain_bed_of, settle};
@@ -11,7 +11,7 @@ fn fingerprint(ca: &Authority, what: &str) -> String {
     shown[0]["sha256"].as_str().unwrap().into()
 }
 
-/// Installs new files in running nodes, and waits until each shows its own.
+/// Installs new certificates on running nodes, and waits until each node presents its new certificate.
 async fn renew(bed: &Bed, ca: &Authority) {
     for node in &bed.cluster.nodes {
         ca.install(node, "required", &[]).unwrap();
@@ -43,14 +43,14 @@ async fn a_plain_cluster_moves_to_tls_and_to_another_ca_under_load() {
         node.runs(server.into());
         restart(&mut bed, at).await;
         if at == 1 {
-            // The third node has no TLS, and is written through.
-            assert!(!root(&bed.cluster.nodes[0], "node status").contains(" 0 of nodes"));
+            // The third node has no TLS yet and is receiving writes, so plaintext peer connections remain.
+            assert!(!root(&bed.cluster.nodes[0], "node status").contains(" 0 from nodes"));
             fails(&mut command(&bed.cluster.nodes[0], "auth on"), "");
         }
     }
     let trusting = ca.security(Credentials::default()).unwrap();
     for node in &bed.cluster.nodes {
-        until_says(node, "node status", "of clients, 0 of nodes").await;
+        until_says(node, "node status", "from clients, 0 from nodes").await;
         reach_by(node, &trusting);
     }
     // ACCESS-3
@@ -63,7 +63,7 @@ async fn a_plain_cluster_moves_to_tls_and_to_another_ca_under_load() {
 
     let next = authority(&bed, "next");
     let refused = next.install(&bed.cluster.nodes[0], "required", &[]).unwrap_err();
-    assert!(refused.to_string().contains("other nodes would refuse it"), "{refused}");
+    assert!(refused.to_string().contains("other nodes would reject it"), "{refused}");
     let [old, new] = [&ca, &next].map(|it| fs::read_to_string(it.file("ca")).unwrap());
     for (signer, trusted) in [(&ca, old.clone() + &new), (&next, old + &new), (&next, new)] {
         fs::write(signer.file("ca"), trusted).unwrap();
@@ -114,9 +114,9 @@ async fn curl_and_openssl_are_served_and_plain_clients_are_told_the_way() {
     );
 
     assert_eq!(root(node, "get k").trim(), "v");
-    fails(&mut command(node, &format!("--endpoint http://{} get k", node.grpc())), "takes only TLS");
+    fails(&mut command(node, &format!("--endpoint http://{} get k", node.grpc())), "this node requires TLS");
     let other = authority(&bed, "other");
-    fails(command(node, "get k --ca").arg(other.file("ca")), "CA that is not trusted");
+    fails(command(node, "get k --ca").arg(other.file("ca")), "issued by an untrusted CA");
     other.run(&["issue", "--user", "anna"]).unwrap();
     fails(
         command(node, "get k --cert").arg(other.file("anna")).arg("--ca").arg(&file),
@@ -132,8 +132,8 @@ async fn sec_5_half_a_file_starts_no_node_and_harms_none_that_runs() {
     let file = node.config.with_file_name("node.pem");
     let whole = fs::read_to_string(&file).unwrap();
     let without_ca = &whole[..whole.rfind("-----BEGIN").unwrap()];
-    // What may pass by itself is tried again by systemd.
-    for (text, code, why) in [(without_ca, 78, "has no CA"), (&whole[..100], 69, "cut short")] {
+    // A failure that may be transient gets an exit code after which systemd retries.
+    for (text, code, why) in [(without_ca, 78, "has no CA"), (&whole[..100], 69, "is truncated")] {
         fs::write(&file, text).unwrap();
         node.start().unwrap();
         assert_eq!(node.await_exit(PATIENCE).unwrap(), Some(code));
@@ -143,7 +143,7 @@ async fn sec_5_half_a_file_starts_no_node_and_harms_none_that_runs() {
     let bed = healthy(bed).await;
     let node = &bed.cluster.nodes[0];
     fs::write(&file, without_ca).unwrap();
-    until_says(node, "node status", "The new file is not taken").await;
+    until_says(node, "node status", "The new certificate file was rejected").await;
     let pid = node.signal_daemon("gatewayd", Signal::SIGKILL).unwrap();
     node.await_restart("gatewayd", pid, PATIENCE).await.unwrap();
     root(node, "put k v");
@@ -162,9 +162,9 @@ async fn sec_8_a_cluster_whose_certificates_have_ended_starts_says_so_and_takes_
     }
     bed.cluster.stop_all(PATIENCE).unwrap();
     bed.cluster.start_all().unwrap();
-    // It needs all three, and a quorum's write.
-    until_says(&bed.cluster.nodes[0], "auth on", "Users are on").await;
-    until_says(&bed.cluster.nodes[0], "cluster status", "the certificate of node3 has ended").await;
+    // This command needs all three nodes and a quorum write.
+    until_says(&bed.cluster.nodes[0], "auth on", "Authentication is enabled").await;
+    until_says(&bed.cluster.nodes[0], "cluster status", "the certificate of node3 expired on").await;
     renew(&bed, &ca).await;
     await_healthy(&bed).await;
 }
@@ -183,7 +183,7 @@ fn sec_6_silent_connections_lock_nobody_out_and_are_closed() {
         let mut silent = Vec::new();
         for _ in 0..5_000.min(most / 2) {
             let mut stream = tokio::net::TcpStream::connect(node.grpc()).await.unwrap();
-            // The beginning of a handshake.
+            // Send only the start of a TLS handshake.
             stream.write_all(&[0x16, 3, 1]).await.unwrap();
             silent.push(stream);
         }

@@ -1,4 +1,4 @@
-//! Users, their rights, and the way from an open cluster to a closed one.
+//! Tests users, permissions, and the migration from anonymous access to required authentication.
 
 use super::*;
 use crate::support::{bed, block_on, healthy, settle};
@@ -45,14 +45,14 @@ async fn an_open_cluster_is_closed_step_by_step_and_nobody_is_locked_out() {
     assert!(as_anna("get shop/old").1.contains("anna may not read or write keys"));
     fails(
         at_port("auth show --login anna").env("MAREEDB_PASSWORD", "a wrong guess"),
-        "the user or the password is wrong",
+        "invalid user name or password",
     );
     fails(
         at_port("get shop/old --login anna --cert").arg(ca.file("till")).env("MAREEDB_PASSWORD", PASSWORD),
-        "the certificate is that of till",
+        "the certificate belongs to till",
     );
 
-    // Each way to give credentials, and who wrote.
+    // Each way of passing credentials works, and the history records the writer.
     let file = ca.dir.join("credentials.toml");
     fs::write(&file, format!("ca = 'ca.pem'\r\ntoken = '{secret}'\r\n")).unwrap();
     for way in [
@@ -74,11 +74,11 @@ async fn an_open_cluster_is_closed_step_by_step_and_nobody_is_locked_out() {
 
     // SEC-7
     root(first, &format!("cert refuse {}", ca.file("till").display()));
-    fails(at_port("get shop/k --cert").arg(ca.file("till")), "the certificate is refused");
+    fails(at_port("get shop/k --cert").arg(ca.file("till")), "list of refused certificates");
     let mut curl = Command::new("curl");
     curl.args(["-sS", "--noproxy", "*", "--cacert"]).arg(ca.file("ca")).arg("--cert").arg(ca.file("till"));
     assert!(
-        run(curl.arg(format!("https://{}/v1/kv/shop/k", third.rest())), "").1.contains("the certificate is refused")
+        run(curl.arg(format!("https://{}/v1/kv/shop/k", third.rest())), "").1.contains("list of refused certificates")
     );
 
     let exported = root(first, "auth export");
@@ -97,7 +97,7 @@ async fn an_open_cluster_is_closed_step_by_step_and_nobody_is_locked_out() {
     }
 }
 
-/// The calls that the protos declare.
+/// Returns the paths of all RPCs that the proto files declare.
 fn calls() -> Vec<String> {
     let (mut all, mut service) = (Vec::new(), String::new());
     for file in fs::read_dir(Path::new(env!("CARGO_MANIFEST_DIR")).join("../api/proto/mareedb/v1")).unwrap() {
@@ -112,7 +112,7 @@ fn calls() -> Vec<String> {
     all
 }
 
-/// Calls with an empty message, or with a key.
+/// Calls an RPC with an empty message, or with a key if it needs one. Returns the error code, if any.
 async fn call(client: &Client, path: &str) -> Option<ErrorCode> {
     if path.ends_with("Kv/Txn") {
         return code(client.txn().put("k", "v").await);
@@ -142,7 +142,7 @@ async fn sec_3_each_route_and_each_call_asks_for_credentials() {
     root(node, "auth close");
     let (anonymous, calls) = (client(node, Security::default()), calls());
     assert!(calls.len() > 40);
-    // Twice: later calls of a connection take another way through gatewayd.
+    // Call each RPC twice, because later calls on a connection take a different path through gatewayd.
     for path in calls.iter().chain(&calls).filter(|path| !path.ends_with("/WhoAmI")) {
         assert_eq!(call(&anonymous, path).await, UNKNOWN, "{path}");
         if path.contains(".Auth/") {
@@ -200,11 +200,11 @@ async fn access_2_a_node_that_comes_back_does_not_serve_by_the_rights_that_it_ha
     let nodes = &mut bed.cluster.nodes;
     let anna = client(&nodes[2], ca.security(token(&user(&nodes[0], "anna", "--write="))).unwrap());
     anna.put("k", "v").await.unwrap();
-    // A gatewayd that was killed does not show.
+    // A restart of gatewayd is transparent to the client.
     nodes[2].signal_daemon("gatewayd", Signal::SIGKILL).unwrap();
     anna.put("k", "v").await.unwrap();
     stop(&mut nodes[2]);
-    assert!(root(&nodes[0], "user remove anna").contains("not in force on node3"));
+    assert!(root(&nodes[0], "user remove anna").contains("not in effect on node3"));
     nodes[..2].iter_mut().for_each(stop);
     nodes[2].start().unwrap();
     let stale =
@@ -225,14 +225,14 @@ async fn access_2_a_member_whose_rows_stand_still_is_closed_with_the_others() {
     drop(anonymous.watch(prefix("")).await.unwrap());
     crate::support::put_file(third, "faults", "delay_ms=20000");
     until(async || {
-        // The disk shows that it stands still when something is written.
+        // A disk stall is detected only when something is written.
         root(first, "put k v");
         let status = first.get_json("/v1/cluster").await?;
         crate::support::says(&status, "DISK_STALL", "node3").then_some(()).ok_or(status.to_string())
     })
     .await;
     root(first, "auth close");
-    until(async || (code(anonymous.put("k", "v").await) == UNKNOWN).then_some(()).ok_or("node3 is open".into())).await;
+    until(async || (code(anonymous.put("k", "v").await) == UNKNOWN).then_some(()).ok_or("node3 does not require authentication yet".into())).await;
 }
 
 /// ACCESS-4
@@ -262,7 +262,7 @@ async fn sec_9_passwords_change_beside_a_load_and_a_backup_brings_the_users_alon
     root(node, &format!("backup {}", file.display()));
     let new = healthy(crate::support::bed(1, "")).await;
     let (node, restore) = (&new.cluster.nodes[0], format!("restore {}", file.display()));
-    fails(command(node, &restore).args(["--endpoint", &node.grpc()]), "only an admin brings those in");
+    fails(command(node, &restore).args(["--endpoint", &node.grpc()]), "restoring them requires the admin privilege");
     root(node, &restore);
     assert_eq!(code(client(node, Security::default()).get("a/k").await), UNKNOWN);
     let item = client(node, Security::new(&token(&secret)).unwrap()).get("a/k").await;
@@ -282,7 +282,7 @@ async fn in_bft_mode_each_node_keeps_its_own_users() {
     node.start().unwrap();
     anna.put("a/k", "v").await.unwrap();
     fails(&mut command(node, "get a/k"), "UNAUTHENTICATED");
-    until_says(node, "cluster status", "serves callers without credentials").await;
+    until_says(node, "cluster status", "accepts requests without credentials").await;
     assert!(root(&bed.cluster.nodes[1], "history a/k").contains("anna"));
 }
 
@@ -325,7 +325,7 @@ fn sec_12_a_node_that_others_can_reach_says_that_it_is_open() {
             ..Placement::on(addresses.hosts[0])
         }]);
         bed.cluster.start_all().unwrap();
-        let (node, open) = (&bed.cluster.nodes[0], "may read and write all keys");
+        let (node, open) = (&bed.cluster.nodes[0], "can read and write all keys");
         until_says(node, "node status", open).await;
         until(async || node.log_tail().contains(open).then_some(()).ok_or(node.log_tail())).await;
         root(node, "auth close");
@@ -358,8 +358,8 @@ async fn a_reader_of_a_prefix_sees_no_border_and_is_told_what_it_cannot_learn() 
     let lease = granted["lease"].as_str().unwrap();
     assert_eq!(as_user(&anna, &format!("put shop/held v --lease {lease}")).0, 0);
     let (code, said) = as_user(&secret, "export --prefix shop/ -");
-    assert!(code != 0 && said.contains("its end is not known"), "{said}");
+    assert!(code != 0 && said.contains("its expiry time is unknown"), "{said}");
 
     let (_, said) = as_user(&secret, "doctor");
-    assert!(said.contains("does not tell you") && !said.contains("systemctl restart"), "{said}");
+    assert!(said.contains("denies you access to its status") && !said.contains("systemctl restart"), "{said}");
 }

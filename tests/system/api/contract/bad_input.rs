@@ -1,4 +1,4 @@
-//! Invalid and excessive input: it is refused or served, and never ends a daemon.
+//! Tests that invalid or oversized input is rejected or served, and never crashes a daemon.
 
 use super::*;
 use crate::support::peer::{Peer, stranger};
@@ -15,12 +15,12 @@ async fn input_that_would_end_a_daemon_is_refused_before_it() {
     let node = &bed.cluster.nodes[0];
     let pids = || ["consensusd", "storaged", "gatewayd"].map(|daemon| node.daemon_pid(daemon));
     let before = pids();
-    // Each value of this transaction is allowed, but their sum is too large.
+    // Each value in this transaction is within the limit, but their total size is not.
     let value = "v".repeat(1400 << 10);
     let compare = format!(r#"{{"key":"x","target":"value","op":"==","value":"{value}"}}"#);
     let large = format!(r#"{{"compare":[{compare},{compare}],"success":[{{"get":{{"key":"x"}}}}],"failure":[]}}"#);
     assert_error(&txn(node, &large).await, 413, "VALUE_TOO_LARGE");
-    // Over the protocol between nodes: bytes that are no command, and a command that only a leader may propose.
+    // Use the peer protocol to send an undecodable command, and a command that only a leader may propose.
     let member = open(&bed.cluster.nodes[1], stranger("stranger")).await.identity;
     let lead = Command::Lead { node: NodeId(1), cause: Cause::NoLeader, rules: Rules::default() };
     for command in [Bytes::from_static(&[0xff]), encode_command(&lead)] {
@@ -33,7 +33,7 @@ async fn input_that_would_end_a_daemon_is_refused_before_it() {
     assert_eq!(pids(), before, "{}", node.log_tail());
 }
 
-/// Opens a stream as another node's gatewayd would.
+/// Opens a peer stream, as another node's gatewayd would.
 async fn open(node: &Node, identity: NodeIdentity) -> Peer<TcpStream> {
     let stream = TcpStream::connect(node.grpc()).await.unwrap();
     Peer::open(stream, identity).await.unwrap()
@@ -47,7 +47,7 @@ async fn many_large_responses_at_once_all_arrive_and_no_daemon_ends() {
     let put = node.client().put("large", &large).await.unwrap();
     assert_eq!(put.status, 200, "{put:?}");
     let before = node.daemon_pid("storaged");
-    // Each response has 1.9 MB; together they exceed the largest message of any ring.
+    // Each response is 1.9 MB. Together they exceed the maximum message size of every ring.
     let read =
         br#"{"compare":[],"success":[{"get":{"key":"bGFyZ2U="}},{"put":{"key":"eA==","value":"eA=="}}],"failure":[]}"#;
     let json = [("content-type", "application/json")];

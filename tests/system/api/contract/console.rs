@@ -1,11 +1,11 @@
-//! The console: the page of the cluster, its documents, and their stream.
+//! Tests the console: the cluster page, its JSON documents and its event stream.
 
 use super::*;
 use nix::sys::signal::Signal;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
-/// A stream of events, as a browser opens it.
+/// A stream of server-sent events, opened as a browser would open it.
 struct Events {
     stream: TcpStream,
     text: String,
@@ -20,13 +20,14 @@ impl Events {
         Events { stream, text: String::new() }
     }
 
-    /// Reads until so many events of this name have come; `None`: the stream has ended before.
+    /// Reads until `count` events called `name` have arrived, and returns all text received so far. Returns `None` if
+    /// the stream closes first.
     async fn wait_for(&mut self, name: &str, count: usize) -> Option<&str> {
         let event = format!("event: {name}\n");
         while self.text.matches(&event).count() < count {
             let mut bytes = vec![0; 64 << 10];
             let read = tokio::time::timeout(PATIENCE, self.stream.read(&mut bytes));
-            match read.await.expect("a state each second") {
+            match read.await.expect("an event should arrive every second") {
                 Ok(0) | Err(_) => return None,
                 Ok(read) => self.text += &String::from_utf8_lossy(&bytes[..read]),
             }
@@ -53,7 +54,7 @@ async fn the_page_and_the_manual_are_served() {
     assert_error(&get("/v1/cluster/history?window=2h", &[]).await, 400, "BAD_REQUEST");
 }
 
-/// Each node tells of all, and remembers after its gatewayd was killed.
+/// A node reports on all members, and retains its metrics history after its gatewayd is killed.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_console_knows_all_nodes_and_outlives_its_gateway() {
     let bed = crate::support::healthy_three().await;
@@ -65,7 +66,7 @@ async fn the_console_knows_all_nodes_and_outlives_its_gateway() {
     let overview = async |is: &dyn Fn(&Value) -> bool| {
         let until = tokio::time::Instant::now() + PATIENCE;
         loop {
-            // While gatewayd restarts there is no answer.
+            // The request can fail while gatewayd restarts.
             let overview = node.get_json("/v1/cluster/overview").await;
             if let Ok(overview) = &overview
                 && is(overview)
@@ -83,7 +84,7 @@ async fn the_console_knows_all_nodes_and_outlives_its_gateway() {
     assert_eq!(first["verdict"], "healthy", "{first}");
     assert_eq!(first["spare"]["nodes"], 1, "{first}");
     assert_eq!(first["links"].as_array().unwrap().len(), 6);
-    // The first sample ends within ten seconds.
+    // The first sample is complete within ten seconds.
     let writes = |history: &Value| {
         let points = history["points"].as_array().unwrap().iter();
         let counts = points.flat_map(|point| point["write_counts"].as_array().unwrap());
@@ -101,10 +102,10 @@ async fn the_console_knows_all_nodes_and_outlives_its_gateway() {
     };
     remembers().await;
     let mut events = Events::open(node).await;
-    events.wait_for("overview", 2).await.expect("it serves");
+    events.wait_for("overview", 2).await.expect("the event stream should stay open");
     let killed = node.signal_daemon("gatewayd", Signal::SIGKILL);
     assert!(killed.is_some());
-    assert!(events.wait_for("overview", 99).await.is_none(), "its process is gone");
+    assert!(events.wait_for("overview", 99).await.is_none(), "the stream should close when gatewayd is killed");
     let again = overview(&all_tell).await;
     assert_eq!(again["verdict"], "healthy", "{again}");
     remembers().await;
@@ -117,7 +118,7 @@ async fn a_node_bears_64_viewers_and_their_streams_end_with_it() {
     let mut viewers = Vec::new();
     for _ in 0..64 {
         let mut events = Events::open(node).await;
-        let text = events.wait_for("overview", 1).await.expect("it serves");
+        let text = events.wait_for("overview", 1).await.expect("the event stream should stay open");
         assert!(text.contains("event: history\n"), "{text}");
         viewers.push(events);
     }
@@ -128,6 +129,6 @@ async fn a_node_bears_64_viewers_and_their_streams_end_with_it() {
     bed.cluster.nodes[0].signal(Signal::SIGTERM);
     let code = bed.cluster.nodes[0].await_exit(PATIENCE).unwrap();
     assert_eq!(code, Some(0));
-    assert!(began.elapsed() < Duration::from_secs(4), "no stream holds it up");
+    assert!(began.elapsed() < Duration::from_secs(4), "open event streams delayed the shutdown");
     assert!(viewers[0].wait_for("overview", 999).await.is_none());
 }

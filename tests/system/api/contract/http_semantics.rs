@@ -1,4 +1,5 @@
-//! Standard behaviour of HTTP and gRPC: conditional requests, methods, caching, CORS, health, compression, deadlines.
+//! Tests standard HTTP and gRPC behaviour: conditional requests, methods, caching, CORS, health checks, compression and
+//! deadlines.
 
 use super::*;
 use crate::support::healthy;
@@ -15,14 +16,14 @@ use std::time::Instant;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
-/// Sends `text` over a new connection, and returns everything that comes until the node closes it.
+/// Sends `text` over a new connection, and returns everything received until the node closes it.
 async fn exchange(node: &Node, port: String, text: &str) -> String {
     let mut stream = TcpStream::connect(port).await.unwrap();
     stream.write_all(text.as_bytes()).await.unwrap();
     let mut response = Vec::new();
     tokio::time::timeout(PATIENCE, stream.read_to_end(&mut response))
         .await
-        .unwrap_or_else(|_| panic!("the connection stays open: {}", node.log_tail()))
+        .unwrap_or_else(|_| panic!("the node did not close the connection: {}", node.log_tail()))
         .unwrap();
     String::from_utf8_lossy(&response).into_owned()
 }
@@ -58,7 +59,7 @@ async fn conditional_requests_work_for_reads_and_writes_in_every_form() {
             assert!(get.body.is_empty());
         }
     }
-    // With an idempotency key the repeat gets the first response, although the condition no longer holds.
+    // A retry with the same idempotency key gets the original response, although the condition no longer holds.
     let once = [("if-match", &*both), ("idempotency-key", "list")];
     let done = call(node, Method::PUT, path, &once, b"3").await;
     assert_eq!(done.status, 200, "{done:?}");
@@ -94,7 +95,7 @@ async fn responses_name_the_methods_of_a_path_and_forbid_caching() {
     let revision = list.json()["revision"].as_str().unwrap().to_owned();
     assert!(revision.parse::<u64>().unwrap() >= put["revision"].as_str().unwrap().parse().unwrap());
     assert_eq!(list.headers["mareedb-revision"], *revision);
-    // A body that would be refused is refused before it is sent.
+    // An oversized upload is rejected before its body is sent.
     let upload = "PUT /v1/kv/big HTTP/1.1\r\nhost: a\r\nexpect: 100-continue\r\ncontent-length: 9999999\r\n\r\n";
     let response = exchange(node, node.rest().to_string(), upload).await;
     assert!(response.starts_with("HTTP/1.1 413 "), "{response}");
@@ -138,7 +139,7 @@ async fn cross_origin_requests_are_refused_unless_the_origin_is_allowed() {
     assert_eq!(allowed.headers["access-control-allow-origin"], origin);
 }
 
-/// They do not count as requests in flight.
+/// Reads that wait for a revision do not count as requests in flight.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn reads_that_wait_for_a_revision_do_not_block_others() {
     let bed = healthy(bed(1, "[limits]\nrequests_in_flight_max = 8\n")).await;
@@ -153,7 +154,7 @@ async fn reads_that_wait_for_a_revision_do_not_block_others() {
             loop {
                 let response = client.request(Method::GET, &never, &[], Bytes::new(), PATIENCE);
                 let response = response.await.unwrap();
-                // They count for a moment, until it is known that they wait.
+                // A read briefly counts as in flight, until the node knows that it has to wait.
                 if response.status != 429 {
                     return response;
                 }
@@ -166,7 +167,7 @@ async fn reads_that_wait_for_a_revision_do_not_block_others() {
         served += u32::from(get.status == 200);
         refused += u32::from(get.status == 429);
     }
-    assert!(served > 50 && refused < served / 10, "{served}, and {refused} refused");
+    assert!(served > 50 && refused < served / 10, "{served} served, {refused} rejected");
     for wait in waits {
         let response = wait.await.unwrap();
         assert_error(&response, 503, "NOT_READY");
@@ -175,7 +176,7 @@ async fn reads_that_wait_for_a_revision_do_not_block_others() {
     }
 }
 
-/// Makes a gRPC call without a gRPC library, and returns the response's headers and trailers together, and its message.
+/// Makes a gRPC call without a gRPC library. Returns the response's merged headers and trailers, and its message.
 async fn raw_grpc_call(node: &Node, path: &str, headers: &[(&str, &str)], message: &[u8]) -> (HeaderMap, Bytes) {
     let stream = TcpStream::connect(node.grpc()).await.unwrap();
     let handshake = hyper::client::conn::http2::handshake(TokioExecutor::new(), TokioIo::new(stream));
@@ -196,7 +197,7 @@ async fn raw_grpc_call(node: &Node, path: &str, headers: &[(&str, &str)], messag
     let body = response.into_body().collect().await.unwrap();
     metadata.extend(body.trailers().cloned().unwrap_or_default());
     let mut message = body.to_bytes();
-    // The message's prefix: a byte for compression, and four for its length.
+    // Strip the message prefix: a one-byte compression flag and a four-byte length.
     let header = message.len().min(5);
     (metadata, message.split_off(header))
 }
@@ -218,12 +219,12 @@ async fn grpc_accepts_compressed_messages_and_the_clients_deadline() {
     let never = GetRequest { revision: u64::MAX >> 1, consistency: mareedb_api::v1::Consistency::Stale.into(), ..get };
     let (began, soon) = (Instant::now(), [("grpc-timeout", "400m")]);
     let (metadata, _) = raw_grpc_call(node, "/mareedb.v1.Kv/Get", &soon, &never.encode_to_vec()).await;
-    assert!(began.elapsed() < Duration::from_secs(4), "it waits for longer");
+    assert!(began.elapsed() < Duration::from_secs(4), "the node ignored the client's deadline");
     assert_eq!(metadata["mareedb-error-code"], "NOT_READY", "{metadata:?}");
     assert_eq!(metadata["mareedb-error-retryable"], "true");
 }
 
-/// So that a load balancer sees it before connections are refused.
+/// A load balancer must see that the node is not ready before connections are refused.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_stopping_node_is_not_ready_but_still_serves_while_its_readiness_is_polled() {
     let mut bed = one_node().await;
@@ -238,7 +239,7 @@ async fn a_stopping_node_is_not_ready_but_still_serves_while_its_readiness_is_po
     node.signal(Signal::SIGTERM);
     let began = Instant::now();
     while ready().await == 200 {
-        assert!(began.elapsed() < PATIENCE, "/readyz does not change");
+        assert!(began.elapsed() < PATIENCE, "/readyz still reports ready after SIGTERM");
     }
     let put = kept.put("k", b"2").await.unwrap();
     assert_eq!(put.status, 200, "{put:?}");
@@ -246,5 +247,5 @@ async fn a_stopping_node_is_not_ready_but_still_serves_while_its_readiness_is_po
     let node = &mut bed.cluster.nodes[0];
     assert_eq!(node.await_exit(PATIENCE).unwrap(), Some(0));
     let took = began.elapsed();
-    assert!(took > Duration::from_secs(4), "it ended after {took:?}");
+    assert!(took > Duration::from_secs(4), "the node exited after only {took:?}");
 }

@@ -1,4 +1,4 @@
-//! Limits for clients, and the errors that they get.
+//! Tests the limits that apply to clients, and the resulting errors.
 
 use super::*;
 use crate::support::{healthy, healthy_three};
@@ -19,19 +19,19 @@ fn message(response: &Response) -> String {
     response.json()["message"].as_str().unwrap().to_owned()
 }
 
-/// Opens a connection to the REST port, and sends these bytes.
+/// Opens a connection to the REST port and sends `bytes`.
 async fn connect_and_send(node: &Node, bytes: &[u8]) -> TcpStream {
     let mut stream = TcpStream::connect(node.rest()).await.unwrap();
     stream.write_all(bytes).await.unwrap();
     stream
 }
 
-/// The next bytes of a connection; empty when it is closed.
+/// Reads the next bytes from a connection. Returns an empty string if the connection is closed.
 async fn read_some(stream: &mut TcpStream, within: Duration) -> String {
     let mut bytes = vec![0; 4096];
     let count = tokio::time::timeout(within, stream.read(&mut bytes))
         .await
-        .expect("neither data nor the end of the connection")
+        .expect("the node should send data or close the connection")
         .unwrap_or_default();
     String::from_utf8_lossy(&bytes[..count]).into_owned()
 }
@@ -93,7 +93,7 @@ async fn errors_name_the_field_of_the_request_and_the_key() {
         assert_error(&response, 400, code);
         assert!(message(&response).contains(field), "{}", message(&response));
     }
-    // Bounds of ranges may be longer than this node's limit for keys, but not than the largest limit that can be set.
+    // A range bound may exceed this node's key size limit, but not the largest configurable limit.
     let path = format!("/v1/kv?start={}", "k".repeat(32_001));
     let passed = call(node, Method::GET, &path, &[], b"").await;
     assert_eq!(passed.status, 200, "{passed:?}");
@@ -143,7 +143,7 @@ async fn a_stale_read_of_a_future_revision_is_retryable() {
     let stale = call(node, Method::GET, &format!("{path}&consistency=stale"), &[], b"").await;
     assert_error(&stale, 503, "NOT_READY");
     assert_eq!(stale.json()["retryable"], true);
-    // So is one that times out; its message does not blame the leader, which it does not need.
+    // A stale read that times out is also retryable. It needs no leader, so the error must not mention one.
     let index = node.signal_daemon("storaged", Signal::SIGSTOP);
     let path = "/v1/kv/a?consistency=stale&timeout_ms=100";
     let slow = call(node, Method::GET, path, &[], b"").await;
@@ -191,7 +191,7 @@ async fn a_scan_continues_after_the_longest_key_and_waits_for_a_slow_reader() {
         .into_inner();
     tokio::time::sleep(Duration::from_secs(1)).await;
     let read = pages_read(node).await - before;
-    assert!(read <= 2, "{read} pages of a megabyte are read ahead of the client");
+    assert!(read <= 2, "the node read {read} pages of 1 MiB ahead of the client");
     let mut scan = Vec::new();
     while let Some(page) = pages.message().await.unwrap() {
         scan.extend(page.items.into_iter().map(|item| item.key));
@@ -199,7 +199,7 @@ async fn a_scan_continues_after_the_longest_key_and_waits_for_a_slow_reader() {
     assert_eq!(scan, keys);
 }
 
-/// How many pages of scans the node has read for clients, from its metrics.
+/// Returns the number of scan pages that the node has read for clients, according to its metrics.
 async fn pages_read(node: &Node) -> u64 {
     let metrics = call(node, Method::GET, "/metrics", &[], b"").await;
     let text = String::from_utf8_lossy(&metrics.body).into_owned();
@@ -216,7 +216,7 @@ async fn idle_connections_do_not_block_others_and_are_closed() {
     for bytes in [&b""[..], b"GET", b"PRI * HTTP/2.0", b"", b"P"] {
         silent.push(connect_and_send(node, bytes).await);
     }
-    // Its headers are incomplete.
+    // This request's headers are incomplete.
     silent.push(connect_and_send(node, b"GET /v1/cluster HTTP/1.1\r\nhost:").await);
     tokio::time::sleep(Duration::from_millis(200)).await;
     let put = call(node, Method::PUT, "/v1/kv/a", &[], b"1").await;
@@ -242,13 +242,13 @@ async fn request_bodies_are_limited_in_time_and_memory() {
     assert!(response.starts_with("HTTP/1.1 400") && response.contains("timeout_ms"), "{response}");
     assert!(began.elapsed() < Duration::from_secs(5));
 
-    // Each sends all but a byte of the largest body; there is memory for sixteen of those.
+    // Each connection sends all but one byte of a maximum-size body. The memory budget holds sixteen such bodies.
     let mut held = Vec::new();
     let body = vec![b'v'; 2 * 131_072];
     for number in 0..24 {
         let path = format!("/v1/kv/{number}?timeout_ms=30000");
         let mut stream = connect_and_send(node, head(&path, body.len() + 1).as_bytes()).await;
-        // The node may refuse it and close the connection meanwhile.
+        // The node may reject the request and close the connection during the write.
         let _ = stream.write_all(&body).await;
         held.push(stream);
     }
@@ -262,7 +262,7 @@ async fn request_bodies_are_limited_in_time_and_memory() {
     }))
     .await;
     let refused = refused.into_iter().filter(|refused| *refused).count();
-    assert!((1..=12).contains(&refused), "{refused} of 24 are refused");
+    assert!((1..=12).contains(&refused), "{refused} of 24 requests were rejected");
     drop(held);
     let end = Instant::now() + PATIENCE;
     loop {
@@ -271,14 +271,14 @@ async fn request_bodies_are_limited_in_time_and_memory() {
             break;
         }
         assert_error(&put, 429, "OVERLOADED");
-        assert!(Instant::now() < end, "the memory of refused bodies is not released");
+        assert!(Instant::now() < end, "the memory of rejected bodies was not released");
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn responses_that_are_not_read_are_limited_in_memory_and_time() {
-    // With these settings responses may take 18 MiB, and are dropped when they are not read for five seconds.
+    // With these settings, responses may use 18 MiB and are dropped if they stay unread for five seconds.
     let small = "[limits]\nrequest_bytes_max = 270336\nvalue_bytes_max = 262144\ntimeout_ms_max = 5000\n";
     let bed = node_with(small).await;
     let node = &bed.cluster.nodes[0];
@@ -290,21 +290,21 @@ async fn responses_that_are_not_read_are_limited_in_memory_and_time() {
         let mut clients = vec![client_without_window(node).await; 256];
         let gets = clients.iter_mut().map(|client| get(client, b"large"));
         let results = tokio::time::timeout(PATIENCE, futures::future::join_all(gets)).await;
-        let results = results.expect("streams that are not read stay open");
+        let results = results.expect("the node should close unread streams");
         let refused = results.iter().filter(|result| {
             let error = result.as_ref().err().and_then(ApiError::from_status);
             error.is_some_and(|error| error.code == ErrorCode::Overloaded && error.message.contains("not read"))
         });
         let refused = refused.count();
-        // One connection may take a quarter of the memory.
-        assert!((224..=246).contains(&refused), "{refused} are refused");
-        assert!(results.iter().all(Result::is_err), "no window was open");
+        // One connection may use a quarter of the memory budget.
+        assert!((224..=246).contains(&refused), "{refused} requests were rejected");
+        assert!(results.iter().all(Result::is_err), "a response arrived although the flow-control window was zero");
     };
-    // A small response is complete for its stream, but still waits in the connection.
+    // A small response completes its stream, but remains buffered in the connection.
     let small_response = async {
         let mut client = client_without_window(node).await;
         let result = tokio::time::timeout(PATIENCE, get(&mut client, b"small")).await;
-        let result = result.expect("a connection that is not read stays open");
+        let result = result.expect("the node should close an unread connection");
         assert!(result.is_err(), "{result:?}");
     };
     let http1 = async {
@@ -318,7 +318,7 @@ async fn responses_that_are_not_read_are_limited_in_memory_and_time() {
         let mut received = Vec::new();
         // The connection may be reset.
         let _ = stream.read_to_end(&mut received).await;
-        assert!(received.len() < REQUESTS * VALUE_BYTES, "nothing was dropped");
+        assert!(received.len() < REQUESTS * VALUE_BYTES, "no response was dropped");
     };
     tokio::join!(streams, small_response, http1);
     let read = call(node, Method::GET, "/v1/kv/large", &[], b"").await;
@@ -327,7 +327,7 @@ async fn responses_that_are_not_read_are_limited_in_memory_and_time() {
 
 const VALUE_BYTES: usize = 256 << 10;
 
-/// A gRPC client whose flow control lets no response in.
+/// Returns a gRPC client whose flow-control window is zero, so that it cannot receive a response body.
 async fn client_without_window(node: &Node) -> KvClient<Channel> {
     let endpoint = Endpoint::new(format!("http://{}", node.grpc())).unwrap();
     let endpoint = endpoint.initial_stream_window_size(0_u32);
@@ -342,7 +342,7 @@ async fn get(
     client.get(request).await
 }
 
-/// Waits until the other end has closed a connection, even if data from before is still to be read.
+/// Waits until the peer has closed the connection, even if unread data remains.
 async fn await_closed_by_peer(stream: &TcpStream) {
     let in_proc = |addr: SocketAddr| match addr {
         SocketAddr::V4(addr) => {
@@ -355,7 +355,7 @@ async fn await_closed_by_peer(stream: &TcpStream) {
     let established = format!("{} {} 01", in_proc(other), in_proc(own));
     let end = Instant::now() + PATIENCE;
     while std::fs::read_to_string("/proc/net/tcp").unwrap().contains(&established) {
-        assert!(Instant::now() < end, "a connection that is not read stays open");
+        assert!(Instant::now() < end, "the node did not close an unread connection");
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
 }
@@ -424,13 +424,13 @@ async fn a_leadership_transfer_is_complete_when_the_response_comes() {
         }
         let (_, leaders) = leaders_of(0).await;
         assert!(leaders.iter().all(|leader| *leader == name.as_str()), "{leaders:?}");
-        // It leads already.
+        // A transfer to the current leader succeeds.
         let again = transfer(0, &format!("?to={name}")).await;
         assert_eq!(again.status, 200, "{again:?}");
     }
     let nobody = transfer(0, "?to=nobody").await;
     assert_error(&nobody, 404, "NOT_FOUND");
-    // A leader that hangs is not waited for longer than the timeout.
+    // The request respects its timeout even if the leader hangs.
     let leader = bed.cluster.leader().await.unwrap();
     bed.cluster.nodes[leader].signal_daemon("consensusd", Signal::SIGSTOP);
     let began = Instant::now();

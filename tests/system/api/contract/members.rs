@@ -1,4 +1,5 @@
-//! Changes of the members that are refused: with which code, reason and way out, over REST and gRPC alike, and that nothing has changed then.
+//! Tests rejected membership changes. REST and gRPC must return the expected code, reason and remedy, and the
+//! membership must stay unchanged.
 
 use super::*;
 use crate::support::description::Description;
@@ -6,7 +7,7 @@ use mareedb_api::v1::cluster_client::ClusterClient;
 use mareedb_api::v1::{AddNodeRequest, CancelJobRequest, DrainNodeRequest, FinalizeRequest, RemoveNodeRequest};
 use std::time::Instant;
 
-/// A request, which both APIs take.
+/// A membership request that can be sent over REST or gRPC.
 #[derive(Clone, Debug)]
 enum Ask {
     Add(AddNodeRequest),
@@ -31,7 +32,7 @@ fn drain(name: &str, dry_run: bool) -> Ask {
 }
 
 impl Ask {
-    /// Its method, its path in the description of the API, and the path with its query.
+    /// Returns the HTTP method, the path template in the OpenAPI description, and the actual path with its query.
     fn over_rest(&self) -> (Method, &'static str, String) {
         match self {
             Ask::Add(ask) => {
@@ -60,7 +61,7 @@ impl Ask {
     }
 
     async fn over_grpc(self, node: &Node) -> Result<(), tonic::Status> {
-        let mut client = ClusterClient::connect(format!("http://{}", node.grpc())).await.expect("a connection");
+        let mut client = ClusterClient::connect(format!("http://{}", node.grpc())).await.expect("failed to connect");
         match self {
             Ask::Add(ask) => client.add_node(ask).await.map(drop),
             Ask::Remove(ask) => client.remove_node(ask).await.map(drop),
@@ -70,10 +71,10 @@ impl Ask {
     }
 }
 
-/// A refusal: the request, its status and code, and parts of its reason and way out.
+/// An expected rejection: the request, the HTTP status, the error code, and substrings of the message and the remedy.
 type Refusal = (Ask, u16, &'static str, &'static str, &'static str);
 
-/// Panics unless both APIs refuse a request as they should.
+/// Asserts that both REST and gRPC reject a request as expected.
 async fn assert_refused(node: &Node, description: &Description, refusal: Refusal) {
     let (ask, status, code, reason, way_out) = refusal;
     let (method, template, path) = ask.over_rest();
@@ -81,64 +82,64 @@ async fn assert_refused(node: &Node, description: &Description, refusal: Refusal
     assert_error(&response, status, code);
     description.check(&method, template, &response);
     let body = response.json();
-    let text = |field: &str| body[field].as_str().expect("a text").to_owned();
+    let text = |field: &str| body[field].as_str().expect("the field should be a string").to_owned();
     assert!(text("message").contains(reason), "{path}: {body}");
     assert!(text("remedy").contains(way_out), "{path}: {body}");
     let error = ask.over_grpc(node).await.expect_err(&path);
     let code_there = error.metadata().get("mareedb-error-code");
-    assert_eq!(code_there.expect("a code"), code, "{error:?}");
+    assert_eq!(code_there.expect("the error should have a code"), code, "{error:?}");
     assert_eq!(error.message(), text("message"), "{path}");
 }
 
-/// What a change of the members changes: who they are, what the groups have, and what is under way.
+/// Returns the state that a membership change affects: the members, each group's replicas and the running jobs.
 async fn members(node: &Node) -> Value {
-    let status = node.get_json("/v1/cluster").await.expect("a status");
+    let status = node.get_json("/v1/cluster").await.expect("failed to get the cluster status");
     let part = |list: &str, fields: &[&str]| -> Vec<Value> {
-        let all = status[list].as_array().expect("a list").iter();
+        let all = status[list].as_array().expect("the field should be an array").iter();
         all.map(|one| fields.iter().map(|field| one[field].clone()).collect()).collect()
     };
     serde_json::json!({
         "members": part("members", &["id", "name", "addr"]),
         "draining": part("members", &["status"]).iter().any(|status| status[0] == "draining"),
         "groups": part("groups", &["id", "replicas"]),
-        "jobs": node.get_json("/v1/cluster/jobs").await.expect("the jobs"),
+        "jobs": node.get_json("/v1/cluster/jobs").await.expect("failed to list the jobs"),
     })
 }
 
-/// Finishes what a new cluster does by itself, so that nothing is under way; finalize has nothing to do then.
+/// Waits until a new cluster has finished its automatic jobs, and checks that finalizing it is then a no-op.
 async fn settle(node: &Node, description: &Description) {
     let end = Instant::now() + PATIENCE;
     loop {
         let path = "/v1/cluster/finalize";
         let response = call(node, Method::POST, path, &[], b"").await;
-        // Refused until all members have reported what they run.
+        // The request is rejected until all members have reported their versions.
         description.check(&Method::POST, path, &response);
         if response.json() == serde_json::json!({"jobs": []}) {
             break;
         }
         assert!(Instant::now() < end, "{response:?}\n{}", node.log_tail());
-        // Polled, as an operator would: a node sends no event to wait for.
+        // Poll as an operator would, because the node sends no event to wait for.
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
-    let mut client = ClusterClient::connect(format!("http://{}", node.grpc())).await.expect("a connection");
+    let mut client = ClusterClient::connect(format!("http://{}", node.grpc())).await.expect("failed to connect");
     let again = client.finalize(FinalizeRequest::default()).await;
-    assert_eq!(again.expect("it is asked twice").into_inner().jobs, []);
+    assert_eq!(again.expect("finalizing again should succeed").into_inner().jobs, []);
 }
 
-/// Three members, and a fourth node that waits to be added to them.
+/// Starts three members, and a fourth node that waits to be added.
 async fn three_and_one_that_waits() -> Bed {
     let mut bed = bed(4, "");
     let members: Vec<_> = bed.cluster.nodes[..3].iter().map(|node| node.host).collect();
     for (at, node) in bed.cluster.nodes.iter_mut().enumerate() {
-        node.set_peers(&members).expect("a configuration");
+        node.set_peers(&members).expect("failed to set the peers");
         if at < 3 {
-            node.start().expect("it starts");
+            node.start().expect("failed to start the node");
         }
     }
     let formed = |status: &Value| status["verdict"] == "healthy" && status["members_online"] == 3;
     let formed = bed.cluster.await_status(PATIENCE, formed).await;
     formed.unwrap_or_else(|why| panic!("{why}"));
-    bed.cluster.nodes[3].start().expect("it starts");
+    bed.cluster.nodes[3].start().expect("failed to start the node");
     let command = format!("maree-db-cli cluster add-node {}", bed.cluster.nodes[3].grpc());
     let is_named = |status: &Value| {
         let told = [&status["notices"], &status["reasons"]].map(Value::as_array);
@@ -156,7 +157,7 @@ async fn three_and_one_that_waits() -> Bed {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn changes_of_the_members_that_cannot_be_are_refused_before_anything_changes() {
     let (mut bed, other) = futures::join!(three_and_one_that_waits(), one_node());
-    let leader = bed.cluster.leader().await.expect("a leader");
+    let leader = bed.cluster.leader().await.expect("the cluster should have a leader");
     let [asked, member] = [1, 2].map(|more| (leader + more) % 3);
     let (node, alone) = (&bed.cluster.nodes[asked], &other.cluster.nodes[0]);
     let description = Description::of(node).await;
@@ -164,7 +165,7 @@ async fn changes_of_the_members_that_cannot_be_are_refused_before_anything_chang
     let before = futures::join!(members(node), members(alone));
 
     let silent = Ask::Add(AddNodeRequest {
-        // Its host is this test's own, and nobody listens there.
+        // The host address belongs to this test, and nothing listens on the port.
         addr: format!("{}:1", node.host),
         timeout_ms: 1_500,
         ..AddNodeRequest::default()
@@ -180,19 +181,19 @@ async fn changes_of_the_members_that_cannot_be_are_refused_before_anything_chang
     };
     let undrain = Ask::Drain(DrainNodeRequest { name: "node9".into(), undrain: true, ..DrainNodeRequest::default() });
     let precondition = "PRECONDITION_FAILED";
-    let no_member = "no member is called 'node9'";
+    let no_member = "no member is named 'node9'";
     let refusals: [Refusal; 10] = [
-        (add(bed.cluster.nodes[member].grpc()), 412, precondition, "is a member already", "nothing to do"),
+        (add(bed.cluster.nodes[member].grpc()), 412, precondition, "is already a member", "No action is needed"),
         (silent, 412, precondition, "cannot reach a node at", "Start"),
-        // It belongs to another cluster.
-        (add(alone.grpc()), 412, precondition, "belongs to another one", "."),
+        // This node belongs to another cluster.
+        (add(alone.grpc()), 412, precondition, "belongs to another cluster", "."),
         (replaces_nobody, 404, "NOT_FOUND", no_member, "cluster status"),
         (remove("node9", false), 404, "NOT_FOUND", no_member, "cluster status"),
         (remove("node1", true), 412, precondition, "is online", "without --force"),
         (drain("node9", false), 404, "NOT_FOUND", no_member, "cluster status"),
         (undrain, 404, "NOT_FOUND", no_member, "cluster status"),
-        (nothing_under_way("node9"), 412, precondition, "nothing is under way with 'node9'", "cluster jobs"),
-        (nothing_under_way("node1"), 412, precondition, "nothing is under way with 'node1'", "cluster jobs"),
+        (nothing_under_way("node9"), 412, precondition, "no membership change is in progress for 'node9'", "cluster jobs"),
+        (nothing_under_way("node1"), 412, precondition, "no membership change is in progress for 'node1'", "cluster jobs"),
     ];
     for refusal in refusals {
         assert_refused(node, &description, refusal).await;
@@ -208,14 +209,14 @@ async fn changes_of_the_members_that_cannot_be_are_refused_before_anything_chang
     assert_refused(alone, &description, refusal).await;
     for dry_run in [true, false] {
         let last = drain("node1", dry_run);
-        let refusal = (last, 412, precondition, "without node1", "Start the members");
+        let refusal = (last, 412, precondition, "without node1", "First start the members");
         assert_refused(alone, &description, refusal).await;
     }
     assert_eq!(futures::join!(members(node), members(alone)), before);
 
-    // Of three with one dead, neither of the others can be spared.
+    // With one of three members down, the quorum needs both of the others.
     for ends in [3, member] {
-        bed.cluster.nodes[ends].kill9().expect("it dies");
+        bed.cluster.nodes[ends].kill9().expect("failed to kill the node");
     }
     let dead = bed.cluster.nodes[member].name.clone();
     let is_seen = |status: &Value| crate::support::says(status, "MEMBER_DOWN", &dead) && !status["leader"].is_null();
@@ -223,13 +224,13 @@ async fn changes_of_the_members_that_cannot_be_are_refused_before_anything_chang
     seen.unwrap_or_else(|why| panic!("{why}"));
     let node = &bed.cluster.nodes[asked];
     for needed in [&node.name, &bed.cluster.nodes[leader].name] {
-        let refusal = (remove(needed, false), 503, "NO_QUORUM", "there would be no quorum", "Start them first");
+        let refusal = (remove(needed, false), 503, "NO_QUORUM", "would leave no quorum", "Start the offline members first");
         assert_refused(node, &description, refusal).await;
         let refusal =
-            (drain(needed, false), 412, precondition, "too few members could acknowledge writes", "Start the members");
+            (drain(needed, false), 412, precondition, "too few members would remain for a write quorum", "First start the members");
         assert_refused(node, &description, refusal).await;
     }
-    let refusal = (remove(&dead, false), 412, precondition, "does not answer", "--force");
+    let refusal = (remove(&dead, false), 412, precondition, "is not responding", "--force");
     assert_refused(node, &description, refusal).await;
     assert_eq!(members(node).await, before.0);
 }
@@ -247,7 +248,7 @@ async fn malformed_requests_for_changes_of_the_members_are_refused_before_anythi
     let jobs = "/v1/cluster/jobs";
     let finalize = "/v1/cluster/finalize";
     for (method, template, path, body, reason) in [
-        // What stands in a body would be ignored: the node would be drained.
+        // If the body were accepted, `dry_run` would be ignored and the node would be drained.
         (Method::POST, drain, "/v1/cluster/nodes/node1/drain", r#"{"dry_run": true}"#, "takes no body"),
         (Method::POST, nodes, "/v1/cluster/nodes?addr=127.0.0.1:1", "{", "takes no body"),
         (Method::POST, finalize, finalize, "{}", "takes no body"),
@@ -256,20 +257,20 @@ async fn malformed_requests_for_changes_of_the_members_are_refused_before_anythi
             nodes,
             "/v1/cluster/nodes?addr=127.0.0.1:1&colour=red",
             "",
-            "parameter colour is not known here",
+            "unknown parameter colour",
         ),
         (Method::POST, nodes, "/v1/cluster/nodes?addr=127.0.0.1:1&reads_only=perhaps", "", "reads_only is 'perhaps'"),
         (Method::DELETE, one, "/v1/cluster/nodes/node1?force=perhaps", "", "force is 'perhaps'"),
-        (Method::DELETE, one, "/v1/cluster/nodes/node1?forced=true", "", "parameter forced is not known here"),
-        (Method::DELETE, one, "/v1/cluster/nodes/%ff", "", "no UTF-8"),
-        (Method::POST, drain, "/v1/cluster/nodes/node1/drain?dry=true", "", "parameter dry is not known here"),
+        (Method::DELETE, one, "/v1/cluster/nodes/node1?forced=true", "", "unknown parameter forced"),
+        (Method::DELETE, one, "/v1/cluster/nodes/%ff", "", "not valid UTF-8"),
+        (Method::POST, drain, "/v1/cluster/nodes/node1/drain?dry=true", "", "unknown parameter dry"),
         (Method::GET, jobs, "/v1/cluster/jobs?timeout_ms=0", "", "timeout_ms is 0"),
     ] {
         let response = call(node, method.clone(), path, &[], body.as_bytes()).await;
         assert_error(&response, 400, "BAD_REQUEST");
         description.check(&method, template, &response);
         let body = response.json();
-        let message = body["message"].as_str().expect("a text");
+        let message = body["message"].as_str().expect("the message should be a string");
         assert!(message.contains(reason), "{path}: {body}");
     }
     for (method, path, allowed) in [

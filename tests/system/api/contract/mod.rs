@@ -39,7 +39,7 @@ async fn txn(node: &Node, body: &str) -> Response {
     call(node, Method::POST, path, &json, body.as_bytes()).await
 }
 
-/// Panics unless the object has at least these fields.
+/// Asserts that the JSON object has all of `fields`.
 fn assert_fields(value: &Value, fields: &[&str]) {
     for field in fields {
         assert!(value.get(field).is_some(), "no field {field} in {value}");
@@ -78,7 +78,7 @@ async fn rest_answers_with_the_names_and_codes_of_the_contract() {
     assert_fields(&list["items"][0], &["key", "value", "create_revision", "mod_revision", "version"]);
     assert_eq!(list["items"][0]["version"], 1, "{list}");
 
-    // If-Match in both forms, If-None-Match.
+    // Test If-Match with a quoted and an unquoted revision, and then If-None-Match.
     let quoted = format!("\"{revision}\"");
     let matched = call(node, Method::PUT, "/v1/kv/a%2Fb", &[("if-match", &quoted)], b"2").await;
     assert_eq!(matched.status, 200, "{matched:?}");
@@ -138,7 +138,7 @@ async fn a_transactions_response_has_the_structure_of_the_contract() {
     assert_eq!(done["results"][1]["get"]["item"]["value"], "1", "{done}");
     assert_eq!(done["results"][2]["delete"]["deleted"], false, "{done}");
     assert_eq!(done["results"][3]["range"]["more"], false, "{done}");
-    // With a byte order mark, as some editors save it.
+    // A byte order mark is accepted, because some editors add one.
     let done = txn(node, &format!("\u{feff}{body}")).await.json();
     assert_eq!(done["succeeded"], false, "{done}");
     assert_eq!(done["results"].as_array().unwrap().len(), 1);
@@ -177,14 +177,14 @@ async fn grpc_and_rest_return_the_same() {
         .unwrap()
         .into_inner()
         .item
-        .expect("an item");
+        .expect("the key should exist");
     assert_eq!((&item.value[..], item.version), (&b"v"[..], 1));
     let mut pages = client
         .range(RangeRequest { prefix: Some(Bytes::new()), ..RangeRequest::default() })
         .await
         .unwrap()
         .into_inner();
-    let page = pages.message().await.unwrap().expect("a page");
+    let page = pages.message().await.unwrap().expect("the scan should return a page");
     assert_eq!(page.items, vec![item]);
     let deleted =
         client.delete(DeleteRequest { key: key.clone(), ..DeleteRequest::default() }).await.unwrap().into_inner();

@@ -1,4 +1,4 @@
-//! Status of node and cluster: the JSON documents, and gRPC's health service.
+//! Tests the node and cluster status documents, and the gRPC health service.
 
 use super::*;
 use mareedb_api::v1::NodeStatusRequest;
@@ -89,7 +89,7 @@ async fn status_documents_have_every_field_of_the_contract() {
     assert_eq!(over_grpc.daemons.len(), 3);
 }
 
-/// gRPC health, as a load balancer checks it: of the whole server, and of the service `Kv`.
+/// Returns the gRPC health of the whole server and of the `Kv` service, as a load balancer would check it.
 async fn health(node: &Node) -> [ServingStatus; 2] {
     let endpoint = Endpoint::from_shared(format!("http://{}", node.grpc())).unwrap();
     let mut client = HealthClient::new(endpoint.connect().await.unwrap());

@@ -1,4 +1,5 @@
-//! TamperLock over REST and gRPC: what nodes answer verifies, is as described, and bad input is refused.
+//! Tests the TamperLock API over REST and gRPC: proofs verify, responses match the OpenAPI description, and invalid
+//! input is rejected.
 
 use super::*;
 use crate::support::description::Description;
@@ -16,14 +17,14 @@ use serde::de::DeserializeOwned;
 use std::time::Instant;
 use tonic::transport::Channel;
 
-/// A node's REST API below `/v1/tamperlock`, whose documents are held to the description.
+/// A client for a node's `/v1/tamperlock` routes that validates responses against the OpenAPI description.
 struct Api<'a> {
     node: &'a Node,
     description: Description,
 }
 
 impl<'a> Api<'a> {
-    /// Waits until the node knows that all its copies agree with all others.
+    /// Creates a client, and waits until the node reports that all replicas of each group agree.
     async fn of(node: &'a Node) -> Api<'a> {
         let description = Description::of(node).await;
         let api = Api { node, description };
@@ -71,7 +72,7 @@ impl<'a> Api<'a> {
                 return status;
             }
             assert!(Instant::now() < end, "{status:?}\n{}", self.node.log_tail());
-            // Polled, as an operator would: a node sends no event to wait for.
+            // Poll as an operator would, because the node sends no event to wait for.
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
     }
@@ -79,25 +80,25 @@ impl<'a> Api<'a> {
 
 async fn grpc(node: &Node) -> TrustClient<Channel> {
     let client = TrustClient::connect(format!("http://{}", node.grpc()));
-    client.await.expect("a connection")
+    client.await.expect("failed to connect")
 }
 
-/// Returns the write's revision.
+/// Writes a key and returns the revision.
 async fn put(node: &Node, key: &str, value: &[u8]) -> u64 {
     let put = node.client().put(key, value).await.unwrap();
     assert_eq!(put.status, 200, "{put:?}");
     put.json()["revision"].as_str().unwrap().parse().unwrap()
 }
 
-/// The head of a note that a majority has signed.
+/// Verifies that a majority has signed the note, and returns its checkpoint.
 fn verified(note: &str, keys: &Keys) -> Checkpoint {
-    let note: Note = note.parse().expect("a signed note");
-    keys.verify(&note).expect("signatures of a majority");
+    let note: Note = note.parse().expect("failed to parse the signed note");
+    keys.verify(&note).expect("a majority should have signed the note");
     note.checkpoint
 }
 
 fn hashes(path: &[Bytes]) -> Vec<Hash> {
-    let hash = |bytes: &Bytes| bytes[..].try_into().expect("32 bytes");
+    let hash = |bytes: &Bytes| bytes[..].try_into().expect("a hash should be 32 bytes long");
     path.iter().map(hash).collect()
 }
 
@@ -105,7 +106,7 @@ fn hashes(path: &[Bytes]) -> Vec<Hash> {
 async fn what_one_node_has_acknowledged_the_others_prove() {
     let bed = healthy_three().await;
     let [first, second, third] = &bed.cluster.nodes[..] else {
-        panic!("three nodes");
+        panic!("expected three nodes");
     };
     let api = Api::of(second).await;
     let before: v1::Checkpoint = api.get("/1/checkpoint?format=json").await;
@@ -120,12 +121,12 @@ async fn what_one_node_has_acknowledged_the_others_prove() {
 
     let receipt: v1::Receipt = api.get(&format!("/1/receipt?revision={revision}")).await;
     assert!((before.size..after.size).contains(&receipt.leaf));
-    let leaf = Leaf::decode(&receipt.data).expect("a leaf");
+    let leaf = Leaf::decode(&receipt.data).expect("failed to decode the leaf");
     let write = Write { key: b"order", value: Some(b"one bell") };
     assert_eq!((leaf.revision, leaf.writes), (revision, write.hash()));
     let is_in = |head: &Checkpoint, path: &[Bytes]| {
         let (leaf, tree) = ((receipt.leaf, &leaf.hash()), (head.size, &head.root));
-        verify_inclusion(leaf, tree, &hashes(path)).expect("the leaf is in the tree");
+        verify_inclusion(leaf, tree, &hashes(path)).expect("the leaf should be in the tree");
     };
     is_in(&verified(&receipt.checkpoint, &keys), &receipt.path);
 
@@ -136,7 +137,7 @@ async fn what_one_node_has_acknowledged_the_others_prove() {
     assert_eq!((&grown.from_root[..], &grown.to_root[..]), (&before.root[..], &after.root[..]));
     verify_consistency((from, &before.root), (to, &after.root), &hashes(&grown.path)).unwrap();
 
-    // Another node says the same over gRPC, of the data group unless another one is named.
+    // Another node returns the same proofs over gRPC. Requests without a group use the data group.
     let mut client = grpc(third).await;
     let (group, timeout_ms) = (None, 0);
     let request = v1::ProofRequest { group, index, size: to, timeout_ms };
@@ -149,7 +150,7 @@ async fn what_one_node_has_acknowledged_the_others_prove() {
     let meta = client.checkpoint(request).await.unwrap().into_inner();
     assert_eq!(verified(&meta.checkpoint, &keys).group(), Some(0));
 
-    // The head in the status is signed by its node alone.
+    // The chain head in the status is signed only by its own node.
     let status = client.status(v1::TrustStatusRequest {}).await.unwrap().into_inner();
     let own = &status.groups[1].nodes.iter().find(|copy| copy.node == third.name).unwrap();
     let key = Keys::parse(std::slice::from_ref(&own.key), 1).unwrap();
@@ -193,7 +194,7 @@ async fn the_root_of_a_checkpoint_follows_from_its_tiles() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_seal_and_a_rebuild_are_ordered_through_a_node_that_does_not_lead() {
     let bed = healthy_three().await;
-    let leader = bed.cluster.leader().await.expect("a leader");
+    let leader = bed.cluster.leader().await.expect("the cluster should have a leader");
     let [asked, rebuilt] = [1, 2].map(|next| &bed.cluster.nodes[(leader + next) % 3]);
     put(asked, "order", b"one bell").await;
     let api = Api::of(asked).await;
@@ -257,7 +258,7 @@ async fn bad_input_is_refused_and_ends_no_daemon() {
         (post, "/rebuild", "BAD_REQUEST"),
         (post, "/rebuild?node=nobody", "NOT_FOUND"),
         (post, &format!("/rebuild?node={name}&from={name}"), "BAD_REQUEST"),
-        // Nobody could give it a copy.
+        // There is no other replica to rebuild from.
         (post, &format!("/rebuild?node={name}"), "PRECONDITION_FAILED"),
         (post, &format!("/release?node={name}"), "PRECONDITION_FAILED"),
     ] {

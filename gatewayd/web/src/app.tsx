@@ -2,8 +2,8 @@
 import { useEffect, useLayoutEffect, useMemo, useRef, useState } from "preact/hooks";
 import { Details } from "./details";
 import { Feed, type Span } from "./feed/feed";
-import { Head, Live } from "./head/head";
-import { type Says, says, tabTitle } from "./head/says";
+import { Head, Live } from "./health/panel";
+import { type Says, says, tabTitle } from "./health/status";
 
 const PARTS = [
   ["hour", "Last hour"],

@@ -1,15 +1,15 @@
 // Everything below the head, in the order in which one asks.
 import type { Overview } from "./api";
 import type { Seen, Span } from "./feed/feed";
-import { Hour } from "./hour/panel";
+import { Hour } from "./timeline/panel";
 import { shortNames } from "./names";
-import { Links } from "./nodes/links";
+import { Links } from "./nodes/connectivity";
 import { Nodes } from "./nodes/panel";
 import { Partitions } from "./partitions/panel";
 import { Slow } from "./slow/panel";
-import { Trust } from "./trust/features";
-import { LeaderChanges } from "./trust/leaders";
-import { Votes } from "./trust/votes";
+import { Trust } from "./integrity/panel";
+import { LeaderChanges } from "./nodes/elections";
+import { Votes } from "./integrity/votes";
 import { WritePathPanel } from "./writes/panel";
 
 interface Props {

@@ -4,9 +4,9 @@ import { after, before, describe, type TestContext, test } from "node:test";
 import type { Browser, Page } from "playwright-core";
 import type { Overview } from "../src/api";
 import { errorsOf, findings, launch, withAxe } from "./browser";
-import { chain, chainCopy, soundChains } from "./chains";
-import { type FakeNode, serve } from "./server";
-import { STATES, type State } from "./states";
+import { chain, chainCopy, soundChains } from "./fixtures/chains";
+import { type FakeNode, serve } from "./fake-node";
+import { STATES, type State } from "./fixtures/states";
 
 let browser: Browser;
 before(async () => {

@@ -3,8 +3,8 @@ import assert from "node:assert/strict";
 import { after, before, describe, test } from "node:test";
 import type { Browser, Page } from "playwright-core";
 import { errorsOf, findings, launch, withAxe } from "./browser";
-import { type FakeNode, serve } from "./server";
-import { type Name, STATES } from "./states";
+import { type FakeNode, serve } from "./fake-node";
+import { type Name, STATES } from "./fixtures/states";
 
 const SIGNS: Record<string, string> = { ok: "✓", warn: "▲", bad: "✕", unknown: "?" };
 

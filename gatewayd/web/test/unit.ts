@@ -3,11 +3,11 @@ import assert from "node:assert/strict";
 import { test } from "node:test";
 import type { History } from "../src/api";
 import { bytes, count, lasted, moment, took } from "../src/format";
-import { columns } from "../src/hour/columns";
+import { columns } from "../src/timeline/columns";
 import { duration, place, quantile } from "../src/latency";
 import { cut, shortNames, tinyNames } from "../src/names";
 import { types } from "../tools/types";
-import { at, NOW } from "./time";
+import { at, NOW } from "./fixtures/time";
 
 test("numbers have a unit and three digits at most, but for small counts", () => {
   assert.deepEqual([0, 0.4, 4347, 12_700, 99_999, 368_000, 2_300_000].map(count), ["0", "0.4", "4,347", "12.7k", "100k", "368k", "2.3M"]);

@@ -1,6 +1,6 @@
 // Keeps what the page shows up to date: by a stream while somebody looks, by questions when the node has no stream left or the tab is hidden.
 import type { History, Overview } from "../api";
-import { ask } from "./ask";
+import { ask } from "./request";
 import { open } from "./stream";
 
 export type Span = "10m" | "1h" | "6h" | "7d";

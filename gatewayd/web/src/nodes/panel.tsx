@@ -2,7 +2,7 @@
 import { useState } from "preact/hooks";
 import type { NodeOverview } from "../api";
 import { Scroll } from "../ui/scroll";
-import { Sheet } from "../ui/sheet";
+import { Sheet } from "../ui/panel";
 import { Row } from "./row";
 
 const HEADINGS = ["Behind by", "Requests a second", "99 % of writes", "99 % of disk writes", "Free on disk"];

@@ -2,7 +2,7 @@
 import { useMemo, useState } from "preact/hooks";
 import type { Partition } from "../api";
 import { bytes, count, percent } from "../format";
-import { Explore } from "../ui/explore";
+import { Explore } from "../ui/chart-cursor";
 import { useWidth } from "../ui/width";
 import { keys } from "./rows";
 

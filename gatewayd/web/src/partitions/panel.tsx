@@ -1,6 +1,6 @@
 // Who leads and holds what: rows for a few partitions, a cell each for many, and a bar for each node.
 import type { Partitions as All, NodeOverview } from "../api";
-import { Sheet } from "../ui/sheet";
+import { Sheet } from "../ui/panel";
 import { ByNode } from "./by-node";
 import { Grid } from "./grid";
 import { Copies, Rows } from "./rows";

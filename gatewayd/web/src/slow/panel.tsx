@@ -3,8 +3,8 @@ import { useState } from "preact/hooks";
 import type { SlowRequest, SlowRequests } from "../api";
 import { moment, percent, took } from "../format";
 import { shorten } from "../names";
-import { Few } from "../ui/few";
-import { Sheet } from "../ui/sheet";
+import { Few } from "../ui/expandable-list";
+import { Sheet } from "../ui/panel";
 import { Waterfall } from "./waterfall";
 
 const keyOf = (request: SlowRequest) => `${request.at_unix_ms} ${request.node} ${request.took_us} ${request.key}`;

@@ -1,7 +1,7 @@
 // Where a write spends its time, and which requests failed.
 import type { Failures, NodeOverview, WritePath } from "../api";
 import { count } from "../format";
-import { Sheet } from "../ui/sheet";
+import { Sheet } from "../ui/panel";
 import { Steps } from "./steps";
 
 interface Props {

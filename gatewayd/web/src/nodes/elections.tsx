@@ -2,7 +2,7 @@
 import type { LeaderChange } from "../api";
 import { moment, took } from "../format";
 import { Scroll } from "../ui/scroll";
-import { Sheet } from "../ui/sheet";
+import { Sheet } from "../ui/panel";
 
 const MOST = 8;
 

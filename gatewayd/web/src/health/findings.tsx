@@ -1,7 +1,7 @@
 // What is wrong, or worth doing, with the commands for it.
 import type { Reason } from "../api";
 import { manualAt, pageAt } from "../ui/address";
-import { Command } from "../ui/copy";
+import { Command } from "../ui/command";
 
 export function Findings({ findings }: { findings: Reason[] }) {
   if (findings.length === 0) return null;

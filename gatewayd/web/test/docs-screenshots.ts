@@ -1,7 +1,7 @@
 // Takes the pictures of docs/console.md anew: tools/run test/pictures.ts. After that, to make them small: pngquant --ext .png --force 128 ../../docs/console/*.png
 import { launch } from "./browser";
-import { serve } from "./server";
-import { type Name, STATES } from "./states";
+import { serve } from "./fake-node";
+import { type Name, STATES } from "./fixtures/states";
 
 const PICTURES: [name: Name, width: number, height: number, colorScheme: "light" | "dark"][] = [
   ["node-down", 1440, 1225, "light"],

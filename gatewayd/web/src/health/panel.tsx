@@ -4,8 +4,8 @@ import type { Seen } from "../feed/feed";
 import { clock, lasted, moment, percent } from "../format";
 import { Icon } from "../ui/icon";
 import { Findings } from "./findings";
-import { Reserves } from "./reserves";
-import type { Says } from "./says";
+import { Reserves } from "./headroom";
+import type { Says } from "./status";
 
 interface Props {
   says: Says;

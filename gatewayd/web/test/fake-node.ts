@@ -2,8 +2,8 @@
 import { readFileSync } from "node:fs";
 import { createServer, type ServerResponse } from "node:http";
 import type { AddressInfo } from "node:net";
-import type { Refusal } from "../src/feed/ask";
-import { historyOf, type State } from "./states";
+import type { Refusal } from "../src/feed/request";
+import { historyOf, type State } from "./fixtures/states";
 
 export interface FakeNode {
   url: string;

@@ -2,10 +2,10 @@
 import type { History, Mark } from "../api";
 import { shortNames } from "../names";
 import type { Column } from "./columns";
-import { Durations, height } from "./durations";
+import { Durations, height } from "./latency";
 import { Label } from "./labels";
-import { LANE, Lane, LEADER, Leaders, lanes } from "./lanes";
-import { HEIGHT as REQUESTS, Requests } from "./requests";
+import { LANE, Lane, LEADER, Leaders, lanes } from "./tracks";
+import { HEIGHT as REQUESTS, Requests } from "./throughput";
 import { type Scale, ticks } from "./scale";
 
 export const FIRST = 20;

@@ -2,7 +2,7 @@
 import type { ComponentChildren } from "preact";
 import type { Feature, Overview } from "../api";
 import { Icon } from "../ui/icon";
-import { Sheet } from "../ui/sheet";
+import { Sheet } from "../ui/panel";
 import { ChainCopies, tells } from "./chain";
 
 export function Trust({ overview, names }: { overview: Overview; names: Map<string, string> }) {

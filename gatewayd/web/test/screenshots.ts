@@ -1,8 +1,8 @@
 // Takes pictures of the states, to be looked at: tools/run test/shots.ts FOLDER [STATE ...]
 import { mkdirSync } from "node:fs";
 import { launch } from "./browser";
-import { serve } from "./server";
-import { type Name, STATES } from "./states";
+import { serve } from "./fake-node";
+import { type Name, STATES } from "./fixtures/states";
 
 const SIZES = { wide: { width: 1440, height: 900 }, phone: { width: 390, height: 844 } };
 

@@ -3,7 +3,7 @@ import type { Hearing } from "../api";
 import { inMs, took } from "../format";
 import { shortNames, tinyNames } from "../names";
 import { Scroll } from "../ui/scroll";
-import { Sheet } from "../ui/sheet";
+import { Sheet } from "../ui/panel";
 
 const MOST_IN_WORDS = 10;
 const TIGHT = 5;

@@ -2,7 +2,7 @@
 import type { BftStatus, Validator } from "../api";
 import { Icon } from "../ui/icon";
 import { Scroll } from "../ui/scroll";
-import { Sheet } from "../ui/sheet";
+import { Sheet } from "../ui/panel";
 
 const SIGNS = new Map([
   ["voting", "ok"],

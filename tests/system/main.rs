@@ -1,7 +1,7 @@
-//! System tests: they start real nodes and use them as clients and operators do.
+//! System tests, which start real nodes and use them as clients and operators do.
 //!
-//! All of them are one executable, because each further one would compile and link the same support code again. `./test` runs each test in a
-//! process of its own. CONTRIBUTING.md says which module a new test belongs in.
+//! All system tests share one executable, so that the support code is compiled and linked only once. `./test` runs each
+//! test in its own process. CONTRIBUTING.md explains which module a new test belongs in.
 
 mod api;
 mod bft;

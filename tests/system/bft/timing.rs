@@ -1,4 +1,4 @@
-//! Wrong clocks and slow links.
+//! Tests BFT mode with wrong clocks and slow links.
 
 use super::{load_on, seven};
 use crate::support::{PATIENCE, bed_at, bed_of, done, put_file, server_with_faults, settle, shown, until};
@@ -17,7 +17,7 @@ async fn exists(node: &Node, key: &str) -> bool {
 }
 
 async fn await_expiry(node: &Node, key: &str) {
-    until(async || (!exists(node, key).await).then_some(()).ok_or(format!("{key} does not expire"))).await;
+    until(async || (!exists(node, key).await).then_some(()).ok_or(format!("{key} has not expired"))).await;
 }
 
 /// BFT-22, BFT-23
@@ -32,7 +32,7 @@ async fn writes_expiry_and_seals_are_on_time_when_all_clocks_step_ahead_and_back
     let start = Instant::now();
     done(&nodes[0], &["put", "ahead", "v", "--ttl", "14s"]);
     nodes.iter().for_each(|node| put_file(node, "clock", "3600000"));
-    // Blocks follow a step ahead after ten seconds.
+    // Block time follows a forward clock step after ten seconds.
     shown(&nodes[0], "/v1/bft", |status| block_ms(status) > before_ms + 3_600_000).await;
 
     // Two of the clocks are also a minute behind the others.
@@ -41,7 +41,7 @@ async fn writes_expiry_and_seals_are_on_time_when_all_clocks_step_ahead_and_back
     }
     done(&nodes[1], &["put", "back", "v", "--ttl", "1s"]);
     await_expiry(&nodes[2], "ahead").await;
-    assert!(start.elapsed() >= Duration::from_secs(14), "it expired after {:?}", start.elapsed());
+    assert!(start.elapsed() >= Duration::from_secs(14), "the key expired early, after {:?}", start.elapsed());
     await_expiry(&nodes[2], "back").await;
     for _ in 0..2 {
         done(&nodes[0], &["tamperlock", "seal"]);

@@ -1,4 +1,4 @@
-//! A rolling upgrade from release 0.2.0, the first one with BFT mode.
+//! Tests a rolling upgrade from 0.2.0, the first release with BFT mode.
 
 use super::{QUORUM, load_on, seven};
 use crate::support::releases::{Release, replace, this_server};
@@ -18,13 +18,13 @@ async fn seven_released_nodes_are_replaced_under_load_and_a_quorum_finishes_the_
     for at in 0..6 {
         replace(&mut bed, at, &new, &load).await;
     }
-    shown(&bed.cluster.nodes[0], "/v1/cluster", |it| it["notices"].to_string().contains("this one runs on node7"))
+    shown(&bed.cluster.nodes[0], "/v1/cluster", |it| it["notices"].to_string().contains("this release is running on node7"))
         .await;
-    assert!(run(&bed.cluster.nodes[0], &finalize, 1).contains("node7 not online with this release"));
+    assert!(run(&bed.cluster.nodes[0], &finalize, 1).contains("node7 must be online with this release"));
     assert!(run(&bed.cluster.nodes[6], &finalize, 1).contains("still runs the previous release"));
     replace(&mut bed, 6, &new, &load).await;
 
-    // Until a quorum has approved, a node can go back. That cancels the approvals.
+    // A node can be downgraded until a quorum has approved. The downgrade cancels the approvals.
     let can_finish = |status: &serde_json::Value| status["notices"].to_string().contains("UPGRADE_CAN_BE_FINISHED");
     shown(&bed.cluster.nodes[0], "/v1/cluster", can_finish).await;
     assert!(done(&bed.cluster.nodes[0], &finalize).contains("run the same command on the others"));

@@ -1,4 +1,5 @@
-//! Formation: nodes form one cluster, in whatever order they start and die, and the status of a node that must not join says why.
+//! Tests cluster formation. Nodes form exactly one cluster regardless of the order in which they start and crash, and a
+//! node that must not join reports the reason in its status.
 
 use crate::support::{Bed, PATIENCE, bed, healthy_three};
 use nix::sys::signal::Signal;
@@ -10,7 +11,7 @@ async fn await_one_cluster(bed: &Bed) -> String {
     let mut ids = Vec::new();
     for node in &bed.cluster.nodes {
         let status = node.get_json("/v1/cluster").await.unwrap();
-        ids.push(status["cluster_id"].as_str().expect("an id").to_owned());
+        ids.push(status["cluster_id"].as_str().expect("the cluster id should be present").to_owned());
     }
     // FORM-1
     assert!(ids.iter().all(|id| *id == ids[0]), "{ids:?}");
@@ -47,7 +48,7 @@ async fn nodes_killed_in_the_middle_of_formation_form_one_cluster() {
         node.kill9().unwrap();
     }
     bed.cluster.start_all().unwrap();
-    assert_eq!(await_one_cluster(&bed).await, id, "the same cluster after a restart of all");
+    assert_eq!(await_one_cluster(&bed).await, id, "the cluster id should survive a restart of all nodes");
 }
 
 /// FORM-3
@@ -92,9 +93,9 @@ async fn an_empty_directory_under_a_known_name_is_refused_with_the_remedy() {
         tokio::time::sleep(Duration::from_millis(50)).await;
     };
     let text = status.to_string();
-    assert!(text.contains("bring that very directory back") && text.contains("--replace node3"), "{text}");
+    assert!(text.contains("put the original directory back") && text.contains("--replace node3"), "{text}");
     let written = bed.cluster.nodes[0].client().put("k", b"v").await.unwrap();
-    assert_eq!(written.status, 200, "the other two serve: {written:?}");
+    assert_eq!(written.status, 200, "the other two nodes should accept writes: {written:?}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -104,7 +105,7 @@ async fn a_node_of_a_foreign_cluster_is_refused() {
     foreign.cluster.start_all().unwrap();
     foreign.cluster.await_healthy(PATIENCE).await.unwrap();
     foreign.cluster.stop_all(PATIENCE).unwrap();
-    // The foreign node's data directory under node3's configuration.
+    // Start node3 with the foreign node's data directory.
     home.cluster.nodes[2].signal(Signal::SIGTERM);
     home.cluster.nodes[2].await_exit(PATIENCE).unwrap();
     std::fs::remove_dir_all(&home.cluster.nodes[2].data).unwrap();
@@ -112,7 +113,7 @@ async fn a_node_of_a_foreign_cluster_is_refused() {
     home.cluster.nodes[2].start().unwrap();
     let end = std::time::Instant::now() + PATIENCE;
     loop {
-        // FORM-2: its status says that it belongs to another cluster, or it does not start at all and logs that.
+        // FORM-2: the node's status reports that the directory belongs to another cluster or another node.
         let is_refused = match home.cluster.nodes[2].get_json("/v1/cluster").await {
             Ok(status) => has_reason(&status, "FOREIGN_CLUSTER") || has_reason(&status, "NAME_CHANGED"),
             Err(_) => false,

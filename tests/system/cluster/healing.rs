@@ -1,4 +1,5 @@
-//! Files of real nodes are edited: the copy goes into quarantine, is named and rebuilt, and no client gets a wrong answer.
+//! Tests tampering with the files of real nodes. The replica is quarantined, reported and rebuilt, and no client
+//! receives wrong data.
 
 use crate::support::stop;
 use crate::support::{Bed, PATIENCE, bed, healthy, says, settle};
@@ -16,7 +17,7 @@ use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant, SystemTime};
 
-/// Keys that are written before anything is edited. Their values are in one table.
+/// The number of keys written before any file is modified. Their values fit in one table.
 const KEYS: usize = 600;
 const VALUE_BYTES: usize = 2000;
 
@@ -24,7 +25,7 @@ fn value(key: usize) -> Vec<u8> {
     format!("{key:0VALUE_BYTES$}").into_bytes()
 }
 
-/// The data group's chain, as a node tells it, once it is as wanted.
+/// Polls a node until its status of the data group's chain satisfies `predicate`, and returns that status.
 async fn await_chain(node: &Node, is_wanted: impl Fn(&Value) -> bool) -> Value {
     let end = Instant::now() + PATIENCE;
     loop {
@@ -38,14 +39,14 @@ async fn await_chain(node: &Node, is_wanted: impl Fn(&Value) -> bool) -> Value {
     }
 }
 
-/// Whether all three copies serve, are equal, and have the root of the last seal.
+/// Returns whether all three replicas are serving, are identical, and agree on the root of the last seal.
 fn is_whole(chain: &Value) -> bool {
     let copies = chain["nodes"].as_array().into_iter().flatten();
     let is_sound = |copy: &&Value| copy["agreement"] == "equal" && copy["is_unconfirmed"] != true;
     copies.filter(is_sound).count() == 3 && json_u64(&chain["seal"]["agreeing"]) == Some(3)
 }
 
-/// Waits until a node was rebuilt and all is whole again. Returns that rebuild.
+/// Waits until a node's replica has been rebuilt and all replicas are intact. Returns the status of the rebuild.
 async fn await_rebuilt(bed: &Bed, at: usize) -> Value {
     let is_rebuilt = |chain: &Value| chain["nodes"][at]["last_rebuild"].is_object();
     let chain = await_chain(&bed.cluster.nodes[at], |it| is_rebuilt(it) && is_whole(it)).await;
@@ -77,9 +78,9 @@ fn largest_table(node: &Node) -> Option<PathBuf> {
     sized.max().map(|(_, path)| path)
 }
 
-/// Changes one byte of a node's largest table, so far before its end. Returns the file.
+/// Flips one bit of a node's largest table, `before_end` bytes before its end. Returns the table's path.
 fn edit(node: &Node, before_end: u64) -> String {
-    let path = largest_table(node).expect("a table");
+    let path = largest_table(node).expect("a table file should exist");
     let file = std::fs::File::options().read(true).write(true).open(&path);
     let (file, mut byte) = (file.unwrap(), [0]);
     let at = file.metadata().unwrap().len() - before_end;
@@ -98,7 +99,8 @@ fn load(bed: &Bed) -> Load {
     })
 }
 
-/// Reads the old keys from a node's own copy. Returns how many it has refused; all others are right.
+/// Reads the initial keys from a node's local replica and returns the number of rejected reads. Asserts that all other
+/// reads return the correct value.
 async fn refused_reads(node: &Node) -> usize {
     let (mut client, mut refused) = (node.client(), 0);
     for key in 0..KEYS {
@@ -107,7 +109,7 @@ async fn refused_reads(node: &Node) -> usize {
         if read.status == 503 {
             refused += 1;
         } else {
-            assert!(read.body == value(key), "a wrong answer: {read:?}");
+            assert!(read.body == value(key), "the read returned a wrong value: {read:?}");
         }
     }
     refused
@@ -120,7 +122,7 @@ async fn order(node: &Node, path: &str) {
     assert_eq!(ordered.status, 200, "{ordered:?}");
 }
 
-/// Runs `--verify` over a node's directory: its exit code, and what it prints.
+/// Runs `--verify` on a node's data directory, and returns the exit code and the output.
 fn verify(node: &Node) -> (i32, String) {
     let mut command = std::process::Command::new(env!("CARGO_BIN_EXE_maree-db-server"));
     let output = command.arg("--verify").arg("--config").arg(&node.config);
@@ -130,7 +132,7 @@ fn verify(node: &Node) -> (i32, String) {
     (code, String::from_utf8(text).unwrap())
 }
 
-/// All files below a folder, with size and time of the last change.
+/// Lists all files under `dir` with their sizes and modification times.
 fn files(dir: &Path) -> BTreeMap<PathBuf, (u64, SystemTime)> {
     let mut found = BTreeMap::new();
     for entry in std::fs::read_dir(dir).unwrap().map(Result::unwrap) {
@@ -154,11 +156,11 @@ async fn verify_names_edited_truncated_and_missing_files_with_their_place_and_ch
     assert_eq!(verify(node).0, 75);
     stop(node);
     let table = largest_table(node).unwrap();
-    // As a crash leaves it: a start would remove it.
+    // Leave a partial table, as a crash would. A normal start would remove it.
     std::fs::write(table.with_file_name("999"), "half a table").unwrap();
     let before = files(&node.data);
     let (code, text) = verify(node);
-    assert!(code == 0 && text.contains("fit their leaves"), "{text}");
+    assert!(code == 0 && text.contains("match their leaves"), "{text}");
     assert_eq!(files(&node.data), before);
     let named = |end: &str| before.keys().find(|it| it.ends_with(end)).unwrap().clone();
     let segment = named("segment-0000000001");
@@ -166,9 +168,9 @@ async fn verify_names_edited_truncated_and_missing_files_with_their_place_and_ch
     let harms: [(PathBuf, Harm, i32, &str); 7] = [
         (table.clone(), |it| it[0] ^= 1, 82, "from byte 0 of"),
         (table.clone(), |it| it[200_000] ^= 1, 82, "from byte 19"),
-        (table, |it| it.truncate(100_000), 82, "of 100000 on"),
-        (named("values/1"), |it| it[99] ^= 1, 82, "written at 12"),
-        (named("manifest"), |it| it[25] ^= 1, 82, "is no manifest"),
+        (table, |it| it.truncate(100_000), 82, "of 100000 onwards"),
+        (named("values/1"), |it| it[99] ^= 1, 82, "corrupt value at byte 12"),
+        (named("manifest"), |it| it[25] ^= 1, 82, "is not a valid manifest"),
         (segment.clone(), |it| it[50_000..60_000].fill(1), 81, "offset"),
         (segment, |it| it.truncate(50_000), 81, "offset"),
     ];
@@ -185,7 +187,7 @@ async fn verify_names_edited_truncated_and_missing_files_with_their_place_and_ch
     let table = largest_table(node).unwrap();
     std::fs::remove_file(&table).unwrap();
     let (_, text) = verify(node);
-    let missing = format!("{}: is missing", table.display());
+    let missing = format!("{}: file is missing", table.display());
     assert!(text.contains(&missing), "{text}");
 }
 
@@ -203,7 +205,7 @@ async fn one_changed_byte_on_the_leader_is_found_named_and_healed_under_load() {
     let old_files = node.data.join(rebuilt["old_files"].as_str().unwrap());
     assert!(old_files.join("current").is_file(), "{rebuilt}");
     assert_eq!(refused_reads(node).await, 0);
-    // A second time it waits for an operator.
+    // After a second corruption, the node waits for an operator.
     edit(node, 300_000);
     let healing = |chain: &Value| chain["nodes"][at]["quarantine"]["healing"].clone();
     await_chain(node, |chain| healing(chain) == "needs_operator").await;
@@ -219,10 +221,10 @@ async fn two_edited_copies_of_three_wait_for_an_operator_while_the_third_serves(
     let mut bed = filled().await;
     let nodes = &mut bed.cluster.nodes;
     nodes[..2].iter_mut().for_each(stop);
-    // The first one cannot even be opened.
+    // This corruption prevents the first node's table from being opened.
     edit(&nodes[0], 30);
     edit(&nodes[1], 300_000);
-    // Neither is a source for the other before it has looked at its files.
+    // Start the nodes in turn, so that neither is a rebuild source for the other before it has checked its own files.
     nodes[1].start().unwrap();
     await_chain(&nodes[1], |it| it["nodes"][1]["quarantine"].is_object()).await;
     nodes[0].start().unwrap();
@@ -243,21 +245,21 @@ async fn two_edited_copies_of_three_wait_for_an_operator_while_the_third_serves(
     assert!(says(&status, "CHAIN_MISMATCH", "node1"), "{status:#}");
     await_chain(&nodes[2], both_wait).await;
     order(&nodes[2], "/v1/tamperlock/rebuild?node=node1&from=node3").await;
-    // The second one has a sound majority then.
+    // A majority is then intact, so the second node is rebuilt automatically.
     for at in [0, 1] {
         await_rebuilt(&bed, at).await;
         assert_eq!(refused_reads(&bed.cluster.nodes[at]).await, 0);
     }
 }
 
-/// TL-2: somebody who knows the formats takes a write out of one node's history. All checksums are right.
+/// TL-2: an attacker who knows the file formats removes a write from one node's history and keeps all checksums valid.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_forged_history_is_outvoted_at_its_first_leaf_and_healed() {
     let mut bed = filled().await;
     let leader = bed.cluster.leader().await.unwrap();
     let at = (leader + 1) % 3;
     let nodes = &mut bed.cluster.nodes;
-    // It flushes all, and then has the write in its log alone.
+    // The restart flushes the node's state, so the next write is stored only in its log.
     stop(&mut nodes[at]);
     nodes[at].start().unwrap();
     let written = nodes[leader].client().put("secret", b"v").await.unwrap();
@@ -282,7 +284,7 @@ async fn a_forged_history_is_outvoted_at_its_first_leaf_and_healed() {
     store.flush(FIRST_DATA_GROUP).unwrap();
     drop(store);
     let (code, text) = verify(node);
-    let is_named = text.contains(&format!("is not what entry {index} of the log did"));
+    let is_named = text.contains(&format!("does not match entry {index} of the log"));
     assert!(code == 82 && is_named, "{text}");
     node.start().unwrap();
     let rebuilt = await_rebuilt(&bed, at).await;

@@ -1,4 +1,4 @@
-//! Forming a cluster, changing its members, and keeping its replicas equal.
+//! Tests cluster formation, membership changes and replica consistency.
 
 mod bootstrap;
 mod discovery;

@@ -1,4 +1,4 @@
-//! Membership changes and recoveries that meet nodes which are drained, removed, in quarantine or out of date.
+//! Tests membership changes and recoveries that involve drained, removed, quarantined or outdated nodes.
 
 use super::members::{await_members, found, restart_empty, with_spares};
 use crate::support::{await_reason, bed, done, healthy, healthy_three, recover, run, run_recover, shown, stop, until};
@@ -6,7 +6,7 @@ use mareedb_testbed::cluster::{Node, Placement};
 use nix::sys::signal::Signal;
 use std::process::Command;
 
-/// Returns whether `recover` succeeds, and all its output.
+/// Runs `recover`, and returns whether it succeeded and its combined output.
 fn try_recover(node: &Node, arguments: &[&str]) -> (bool, String) {
     let output = run_recover(node, arguments);
     (output.status.success(), String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into())
@@ -28,7 +28,7 @@ async fn rec_4_a_recovery_stops_at_a_member_that_cannot_be_asked_and_at_a_remove
     assert!(!succeeds && text.contains("was removed"), "{text}");
 
     stop(first);
-    // Its ports accept connections, and nothing responds.
+    // The second node's ports still accept connections, but the node does not respond.
     second.signal(Signal::SIGSTOP);
     second.signal_daemon("gatewayd", Signal::SIGSTOP).unwrap();
     let (succeeds, text) = try_recover(first, &["apply", "--cluster", &id]);
@@ -95,9 +95,9 @@ async fn nodes_that_are_alone_may_swap_their_addresses() {
         node.move_to(place).unwrap();
         node.start().unwrap();
     }
-    // Each dials its former address, to find out whether a copy of it runs there.
+    // Each node dials its former address to check whether a clone of itself is running there.
     for node in [&*one, &*other] {
-        until(async || node.log_tail().contains("a peer is turned away").then_some(()).ok_or(node.log_tail())).await;
+        until(async || node.log_tail().contains("rejected a peer connection").then_some(()).ok_or(node.log_tail())).await;
     }
     for node in [one, other] {
         shown(node, "/v1/cluster", |status| status["verdict"] == "healthy").await;

@@ -1,4 +1,4 @@
-//! Replicas have the same state, even when their settings differ, or one was down for long.
+//! Tests that replicas converge to the same state, even if their settings differ or one was down for a long time.
 
 use crate::support::{PATIENCE, bed};
 use http::Method;
@@ -6,10 +6,10 @@ use mareedb_testbed::cluster::Cluster;
 use mareedb_testbed::http::json_u64;
 use std::time::{Duration, Instant};
 
-/// Keeps only two segments of the log.
+/// Settings that retain only two log segments.
 const SMALL_LOG: &str = "[storage]\nsegment_bytes = 8388608\nlog_retain_bytes = 16777216\n";
 
-/// Each node's applied index and digest of the data group.
+/// Returns each node's applied index and digest for the data group.
 async fn digests(cluster: &Cluster) -> Vec<(u64, String)> {
     let mut digests = Vec::new();
     for node in &cluster.nodes {
@@ -37,7 +37,8 @@ async fn await_same_state(cluster: &Cluster) {
     }
 }
 
-/// The list of elections, once it is the same on all nodes and ends with `leader` for both groups.
+/// Waits until all nodes have the same election history and `leader` won the latest election of both groups. Returns
+/// that history.
 async fn elections(cluster: &Cluster, leader: &str) -> serde_json::Value {
     let end = Instant::now() + PATIENCE;
     loop {
@@ -78,7 +79,7 @@ async fn make_leader(cluster: &Cluster, name: &str) {
         if groups.iter().all(|group| group["leader"] == name) {
             return;
         }
-        assert!(Instant::now() < end, "{name} does not lead: {response:?}");
+        assert!(Instant::now() < end, "{name} did not become leader: {response:?}");
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
 }
@@ -96,22 +97,22 @@ async fn the_leaders_settings_apply_on_all_nodes_until_another_leads() {
         for (at, node) in bed.cluster.nodes.iter().enumerate() {
             let key = format!("{leader}-{at}");
             let written = node.client().put(&key, &large).await.unwrap();
-            assert_eq!(written.status, status, "{leader} leads: {written:?}");
+            assert_eq!(written.status, status, "with {leader} as leader: {written:?}");
         }
         await_same_state(&bed.cluster).await;
     }
-    // The list of elections has these transfers.
+    // The election history includes these transfers.
     let elections_before = elections(&bed.cluster, "node3").await;
     let items = elections_before["items"].as_array().unwrap();
     for group in ["0", "1"] {
         let of: Vec<_> = items.iter().filter(|item| item["group"] == group).collect();
         assert_eq!(of[0]["leader"], "node3", "{elections_before:#}");
-        assert_eq!(of[0]["reason"], "node2 handed over", "{elections_before:#}");
+        assert_eq!(of[0]["reason"], "node2 transferred leadership", "{elections_before:#}");
         assert_eq!(of[1]["leader"], "node2", "{elections_before:#}");
         let first = of.last().unwrap();
         assert_eq!(first["reason"], "no leader was known", "{elections_before:#}");
     }
-    // Restoring the leader after a restart of its consensusd is no election.
+    // A leader that resumes after a restart of its consensusd does not add an election.
     let leader = &bed.cluster.nodes[2];
     let before = leader.signal_daemon("consensusd", nix::sys::signal::Signal::SIGKILL).unwrap();
     leader.await_restart("consensusd", before, PATIENCE).await.unwrap();
@@ -120,7 +121,7 @@ async fn the_leaders_settings_apply_on_all_nodes_until_another_leads() {
     assert_eq!(elections(&bed.cluster, "node3").await, elections_before);
 }
 
-/// A follower takes no leadership before it has appended something since its start.
+/// A follower does not accept leadership until it has appended an entry since it started.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn leadership_is_handed_to_a_node_that_has_just_started() {
     let mut bed = bed(3, "");
@@ -137,7 +138,7 @@ async fn leadership_is_handed_to_a_node_that_has_just_started() {
     let items = elections["items"].as_array().unwrap();
     for group in ["0", "1"] {
         let newest = items.iter().find(|item| item["group"] == group).unwrap();
-        assert_eq!(newest["reason"], "node1 handed over", "{elections:#}");
+        assert_eq!(newest["reason"], "node1 transferred leadership", "{elections:#}");
     }
 }
 
@@ -148,7 +149,7 @@ async fn a_data_directory_without_its_log_is_damaged_not_new() {
     bed.cluster.await_healthy(PATIENCE).await.unwrap();
     let written = bed.cluster.nodes[0].client().put("k", b"v").await.unwrap();
     assert_eq!(written.status, 200, "{written:?}");
-    // A graceful stop has flushed the state to files.
+    // A graceful stop flushes the state to disk.
     bed.cluster.stop_all(PATIENCE).unwrap();
     let node = &mut bed.cluster.nodes[0];
     std::fs::remove_dir_all(node.data.join("log")).unwrap();
@@ -157,8 +158,8 @@ async fn a_data_directory_without_its_log_is_damaged_not_new() {
     let code = node.await_exit(PATIENCE).unwrap();
     let log = node.log_tail();
     assert_eq!(code, Some(81), "{log}");
-    assert!(log.contains("no log knows of it"), "{log}");
-    // The message must not suggest to empty the directory: the node could not join again.
+    assert!(log.contains("but its log is missing"), "{log}");
+    // The message must not suggest emptying the directory, because the node could not rejoin.
     assert!(!log.contains("empty"), "{log}");
 }
 
@@ -174,7 +175,7 @@ async fn a_node_that_was_down_for_too_long_catches_up_by_a_snapshot() {
     let mut client = mareedb_testbed::http::Client::new(addr);
     let value = vec![b'v'; 512 << 10];
     for round in 0..120u32 {
-        // Overwrites ten keys, so that the log grows but the state does not.
+        // Overwrite ten keys, so that the log grows but the state does not.
         let written = client.put(&format!("large-{}", round % 10), &value).await.unwrap();
         assert_eq!(written.status, 200, "{written:?}");
     }
@@ -182,7 +183,7 @@ async fn a_node_that_was_down_for_too_long_catches_up_by_a_snapshot() {
     crate::support::await_healthy(&bed).await;
     await_same_state(&bed.cluster).await;
     let log = std::fs::read_to_string(&bed.cluster.nodes[down].log).unwrap();
-    assert!(log.contains("snapshot installed"), "it caught up from the log:\n{}", bed.cluster.nodes[down].log_tail());
+    assert!(log.contains("snapshot installed"), "the node caught up without a snapshot:\n{}", bed.cluster.nodes[down].log_tail());
     let read = bed.cluster.nodes[down].client().get("/v1/kv/large-9?consistency=stale").await.unwrap();
     assert_eq!(read.body.len(), value.len());
 }

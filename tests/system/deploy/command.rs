@@ -5,7 +5,7 @@ use std::path::Path;
 use std::process::{Command, Output};
 
 fn server(arguments: &[&str]) -> Output {
-    Command::new(env!("CARGO_BIN_EXE_maree-db-server")).args(arguments).output().expect("it starts")
+    Command::new(env!("CARGO_BIN_EXE_maree-db-server")).args(arguments).output().expect("the server should run")
 }
 
 fn check(text: &str) -> (Output, tempfile::TempDir) {
@@ -73,7 +73,8 @@ fn a_missing_file_is_named() {
     assert!(text.contains("/nonexistent/maree-db.toml"), "{text}");
 }
 
-/// A refused start prints what, where, why and the remedy, in each format and even if log.level is off.
+/// A failed start prints the problem, its location, its cause and the remedy in every log format, even if `log.level`
+/// is off.
 #[test]
 fn a_refused_start_explains_itself() {
     let dir = tempfile::tempdir().unwrap();
@@ -91,14 +92,14 @@ fn a_refused_start_explains_itself() {
         }
         if log.contains("json") {
             let last = text.lines().last().unwrap();
-            let object: serde_json::Value = serde_json::from_str(last).expect("a JSON object");
+            let object: serde_json::Value = serde_json::from_str(last).expect("the line should be JSON");
             assert_eq!(object["daemon"], "supervisor");
             assert!(object["pid"].is_u64());
         }
     }
 }
 
-/// An inheritance that is not from a supervisor does not make a daemon.
+/// The executable does not run as a daemon if its inherited environment did not come from a supervisor.
 #[test]
 fn a_forged_inheritance_is_refused() {
     let output = Command::new(env!("CARGO_BIN_EXE_maree-db-server")).env(mareedb_ipc::ENV, "00ff").output().unwrap();

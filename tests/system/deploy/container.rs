@@ -1,5 +1,6 @@
-//! The image of packaging/Containerfile, built without a registry: the files that its last stage copies, run as its user, with a read-only root,
-//! as pid 1, and without io_uring, which the default seccomp profiles of Docker, Podman and Kubernetes deny.
+//! Tests the image of packaging/Containerfile without a registry. The files that its last stage copies run as the
+//! image's user and as pid 1, with a read-only root. io_uring is denied, as in the default seccomp profiles of Docker,
+//! Podman and Kubernetes.
 
 use mareedb_testbed::net::Network;
 use nix::libc;
@@ -12,7 +13,7 @@ use std::process::Command;
 /// The instructions of the Containerfile's last stage.
 #[derive(Debug, Default)]
 struct Image {
-    /// Sources and their destinations.
+    /// The source and destination of each copied file.
     copies: Vec<(String, String)>,
     user: String,
     health: Vec<String>,
@@ -21,19 +22,19 @@ struct Image {
 
 fn parse_last_stage(containerfile: &str) -> Image {
     let containerfile = containerfile.replace("\\\n", "");
-    let last = containerfile.rfind("\nFROM ").expect("a last stage");
+    let last = containerfile.rfind("\nFROM ").expect("the Containerfile should have a final stage");
     let mut image = Image::default();
-    let list = |text: &str| serde_json::from_str(text).expect("a list of words");
+    let list = |text: &str| serde_json::from_str(text).expect("the arguments should be a JSON array");
     for line in containerfile[last..].lines() {
         let (instruction, rest) = line.split_once(' ').unwrap_or((line, ""));
         match instruction {
             "COPY" => {
                 let words: Vec<&str> = rest.split(' ').filter(|word| !word.starts_with("--")).collect();
-                let (to, from) = words.split_last().expect("something to copy");
+                let (to, from) = words.split_last().expect("COPY should have arguments");
                 image.copies.extend(from.iter().map(|from| ((*from).to_owned(), (*to).to_owned())));
             }
             "USER" => image.user = rest.to_owned(),
-            "HEALTHCHECK" => image.health = list(rest.split_once("CMD ").expect("a command").1),
+            "HEALTHCHECK" => image.health = list(rest.split_once("CMD ").expect("HEALTHCHECK should have a command").1),
             "ENTRYPOINT" => image.entry = list(rest),
             _ => {}
         }
@@ -41,7 +42,7 @@ fn parse_last_stage(containerfile: &str) -> Image {
     image
 }
 
-/// Copies a program and its shared libraries; in the image, these come from the base.
+/// Copies a program and its shared libraries into `root`. In the real image, the base image provides the libraries.
 fn install(program: &Path, root: &Path, to: &str) {
     fs::create_dir_all(root.join(to.trim_matches('/'))).unwrap();
     let name = program.file_name().unwrap();
@@ -55,13 +56,13 @@ fn install(program: &Path, root: &Path, to: &str) {
     }
 }
 
-/// Installs a seccomp filter with which all system calls of io_uring fail with EPERM, as in the default profiles.
+/// Installs a seccomp filter that makes all io_uring system calls fail with EPERM, as the default profiles do.
 fn deny_io_uring() -> io::Result<()> {
-    // Instructions of classic BPF.
+    // Classic BPF opcodes.
     const LOAD: u16 = 0x20;
     const JUMP_IF_EQUAL: u16 = 0x15;
     const RETURN: u16 = 0x06;
-    // io_uring_setup, io_uring_enter and io_uring_register; the same on every architecture.
+    // io_uring_setup, io_uring_enter and io_uring_register have the same numbers on every architecture.
     const CALLS: [u32; 3] = [425, 426, 427];
     let deny = libc::SECCOMP_RET_ERRNO | libc::EPERM.unsigned_abs();
     // SAFETY: these functions only build the instructions.
@@ -87,7 +88,7 @@ fn deny_io_uring() -> io::Result<()> {
 #[test]
 fn the_image_runs_under_a_default_container_profile() {
     if !Network::is_available() {
-        eprintln!("SKIPPED the_image_runs_under_a_default_container_profile: it wants root, and the command ip");
+        eprintln!("SKIPPED the_image_runs_under_a_default_container_profile: requires root and the ip command");
         return;
     }
     let source = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
@@ -115,7 +116,8 @@ fn the_image_runs_under_a_default_container_profile() {
     let (user, group) = image.user.split_once(':').unwrap();
     let owner = |id: &str| Some(id.parse().unwrap());
     std::os::unix::fs::chown(&data, owner(user), owner(group)).unwrap();
-    // What a container engine does: namespaces, mounts and the user, then the entry point, and the health check beside it, as by `docker exec`.
+    // Emulate a container engine: set up the namespaces, mounts and user, start the entry point, and run the health
+    // check alongside it as `docker exec` would.
     let script = r#"
         set -e
         mount --make-rprivate /
@@ -153,11 +155,11 @@ fn the_image_runs_under_a_default_container_profile() {
     let log = String::from_utf8_lossy(&output.stderr);
     assert!(output.status.success(), "{stdout}\n{log}");
     assert!(stdout.starts_with('v'), "{stdout}");
-    assert!(stdout.contains("The log is written by threads"), "{stdout}");
+    assert!(stdout.contains("The log uses threaded I/O"), "{stdout}");
     assert!(log.contains("seccomp"), "{log}");
 }
 
-/// The configuration file in packaging/kubernetes.yaml.
+/// Validates the configuration file embedded in packaging/kubernetes.yaml.
 #[test]
 fn the_settings_of_the_kubernetes_manifest_are_valid() {
     let source: PathBuf = Path::new(env!("CARGO_MANIFEST_DIR")).join("../packaging");

@@ -1,4 +1,4 @@
-//! The server as it is deployed: its command line, its process, the package, containers and proxies.
+//! Tests the server as it is deployed: its command line, its processes, the package, containers and proxies.
 
 mod command;
 mod container;

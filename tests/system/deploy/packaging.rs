@@ -1,4 +1,5 @@
-//! Checks the files that are shipped beside the executable: unit, example configuration, documented exit codes.
+//! Checks the files shipped with the executable: the systemd unit, the example configuration and the exit code
+//! reference.
 
 use mareedb_config::Config;
 use mareedb_ipc::ExitCode;
@@ -14,7 +15,7 @@ fn read(path: &str) -> String {
     std::fs::read_to_string(root().join(path)).unwrap_or_else(|error| panic!("{path}: {error}"))
 }
 
-/// `Key=Value` of the unit, the last of each key.
+/// Returns the systemd unit's settings. If a key is repeated, the last value wins.
 fn unit() -> BTreeMap<String, String> {
     read("packaging/mareedb.service")
         .lines()
@@ -45,7 +46,7 @@ fn the_unit_has_the_settings_that_the_supervisor_relies_on() {
     assert!(files >= Config::default().limits.connections_max * 2 + 1024);
 }
 
-/// The unit and the page list the same exit codes as the supervisor.
+/// The unit and docs/exit-codes.md list the same exit codes as the supervisor.
 #[test]
 fn systemd_does_not_restart_what_needs_an_operator() {
     let final_exits: Vec<ExitCode> = ExitCode::ALL.into_iter().filter(|exit| exit.needs_operator()).collect();
@@ -55,7 +56,7 @@ fn systemd_does_not_restart_what_needs_an_operator() {
     let (last, others) = numbers.split_last().unwrap();
     let listed = format!("{} and {last}", others.join(", "));
     assert!(page.contains(&listed), "the page does not list {listed}");
-    // A disk's fault has a row of its own.
+    // `DiskFault` has its own table row.
     let others = final_exits.iter().filter(|exit| **exit != ExitCode::DiskFault);
     let (names, numbers): (Vec<String>, Vec<String>) =
         others.map(|exit| (format!("{exit:?}"), exit.code().to_string())).unzip();
@@ -63,8 +64,9 @@ fn systemd_does_not_restart_what_needs_an_operator() {
     assert!(page.contains(&row), "the page does not list {row}");
 }
 
-/// Without a limit of starts: it would count an operator's restarts, and give up on a node that starts before its address is
-/// there (exit 69) or before the previous one has released the lock (exit 75), both of which a later start cures.
+/// The unit has no start limit. A limit would count an operator's restarts, and would give up on a node that starts
+/// before its address is available (exit 69) or before the previous process has released the lock (exit 75). A later
+/// start succeeds in both cases.
 #[test]
 fn systemd_never_gives_up_by_counting_starts() {
     let unit = unit();
@@ -74,13 +76,13 @@ fn systemd_never_gives_up_by_counting_starts() {
         assert!(!exit.needs_operator(), "{exit:?}");
     }
     let pause_s: u64 = unit["RestartSec"].trim_end_matches('s').parse().unwrap();
-    assert!((1..=5).contains(&pause_s), "neither a busy loop nor a long way down");
+    assert!((1..=5).contains(&pause_s), "the restart delay should avoid both a busy loop and a long outage");
 }
 
 #[test]
 fn systemd_accepts_the_unit() {
     let dir = tempfile::tempdir().unwrap();
-    // systemd-analyze wants the executable to exist, which it does only once installed.
+    // systemd-analyze requires the executable to exist, so point the unit at the one under test.
     let here = read("packaging/mareedb.service")
         .replace("=maree-db-server ", concat!("=", env!("CARGO_BIN_EXE_maree-db-server"), " "));
     let path = dir.path().join("mareedb.service");
@@ -113,18 +115,18 @@ fn the_files_of_the_debian_package_are_there() {
     }
 }
 
-/// A machine that restarts between installation and configuration must not begin a cluster of its own.
+/// A machine that reboots between installation and configuration must not form its own cluster.
 #[test]
 fn the_node_of_the_package_does_not_start_before_it_is_configured() {
     let text = read("packaging/debian/maree-db.toml");
     let config = mareedb_config::parse(&text, "maree-db.toml").unwrap();
-    let (key, _) = mareedb_config::why_never_found(&config.cluster).expect("it is refused");
+    let (key, _) = mareedb_config::why_never_found(&config.cluster).expect("the configuration should be rejected");
     assert_eq!(key, "cluster.peers");
     let all = text.replace("\n#", "\n").replace("\n ", "\n# ");
     mareedb_config::parse(&all, "maree-db.toml").unwrap_or_else(|problems| panic!("{problems}"));
 }
 
-/// docs/exit-codes.md lists exactly the codes that there are, with their meaning and way out.
+/// docs/exit-codes.md lists exactly the existing exit codes, each with its meaning and remedy.
 #[test]
 fn the_exit_codes_are_documented() {
     let page = read("docs/exit-codes.md");

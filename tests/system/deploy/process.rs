@@ -13,7 +13,7 @@ use std::process::{Child, Command, Stdio};
 use std::sync::mpsc::{Receiver, channel};
 use std::time::Duration;
 
-/// In alphabetical order.
+/// The daemon names in alphabetical order.
 const DAEMONS: [&str; 3] = ["consensusd", "gatewayd", "storaged"];
 
 struct Node {
@@ -45,7 +45,7 @@ impl Node {
         Node { dir, supervisor, lines }
     }
 
-    /// The next log line that contains all of `parts`.
+    /// Waits for the next log line that contains all of `parts`, and returns it.
     fn line(&self, parts: &[&str]) -> String {
         let mut seen = Vec::new();
         loop {
@@ -57,7 +57,7 @@ impl Node {
         }
     }
 
-    /// Pid of the child whose comm is `name`, if there is one.
+    /// Returns the pid of the supervisor's child whose process name is `name`, if any.
     fn child(&self, name: &str) -> Option<u32> {
         let pid = self.supervisor.id();
         let path = format!("/proc/{pid}/task/{pid}/children");
@@ -105,14 +105,14 @@ fn send(pid: u32, signal: Signal) {
 #[test]
 fn daemons_are_named_children_that_come_back_follow_a_reload_and_stop() {
     let mut node = Node::start();
-    node.line(&["supervisor[", "the node serves"]);
+    node.line(&["supervisor[", "the node is serving"]);
     for name in DAEMONS {
-        let pid = node.child(name).expect("a direct child with its name");
+        let pid = node.child(name).expect("the daemon should be a direct child with its own name");
         send(pid, Signal::SIGKILL);
         node.line(&["supervisor[", &format!("{name} ended: signal 9 (SIGKILL)")]);
         let started = node.line(&["supervisor[", &format!("started {name}"), "restarts=1"]);
         assert!(!started.contains(&format!("child_pid={pid} ")), "{started}");
-        node.line(&["supervisor[", "the node serves again"]);
+        node.line(&["supervisor[", "the node is serving again"]);
     }
     write_config(&node.dir, "debug");
     node.signal(Signal::SIGHUP);
@@ -122,10 +122,10 @@ fn daemons_are_named_children_that_come_back_follow_a_reload_and_stop() {
     for (line, name) in lines.iter().zip(DAEMONS) {
         assert!(line.starts_with(name), "{lines:?}");
     }
-    // A file with a problem changes nothing.
+    // Reloading an invalid file changes nothing.
     write_config(&node.dir, "loud=very");
     node.signal(Signal::SIGHUP);
-    node.line(&["supervisor[", "reload refused", "loud=very"]);
+    node.line(&["supervisor[", "reload rejected", "loud=very"]);
     node.signal(Signal::SIGTERM);
     for name in ["gatewayd", "consensusd", "storaged"] {
         node.line(&["supervisor[", &format!("{name} stopped")]);
@@ -133,7 +133,8 @@ fn daemons_are_named_children_that_come_back_follow_a_reload_and_stop() {
     assert_eq!(node.supervisor.wait().unwrap().code(), Some(0));
 }
 
-/// SUP-2: exec forgets the death signal when the executable has capabilities, and the supervisor may end before it is asked for again.
+/// SUP-2: exec clears the parent-death signal if the executable has capabilities, and the supervisor may exit before
+/// the daemon sets the signal again.
 #[test]
 fn sup_2_a_daemon_whose_supervisor_is_gone_ends_at_its_start() {
     let topology = Topology { shards: 1, readers: 1, sizes: RingSizes::each(1 << 16) };
@@ -153,7 +154,7 @@ fn sup_2_a_daemon_whose_supervisor_is_gone_ends_at_its_start() {
         let plan = memory.plan(Role::Gateway, &Extras::default());
         let mut daemon = Command::new(env!("CARGO_BIN_EXE_maree-db-server"));
         daemon.env(plan.env.0, plan.env.1);
-        // SAFETY: only system calls between fork and exec, with descriptors that `memory` holds open.
+        // SAFETY: the closure makes only system calls between fork and exec, on descriptors that `memory` keeps open.
         unsafe {
             daemon.pre_exec(move || {
                 for fd in &plan.fds {
@@ -166,7 +167,7 @@ fn sup_2_a_daemon_whose_supervisor_is_gone_ends_at_its_start() {
         daemon.output().unwrap().status.code()
     };
     let code = |exit: ExitCode| Some(i32::from(exit.code()));
-    // It gets as far as missing its listening sockets.
+    // With a live supervisor, the daemon continues until it finds that its listening sockets are missing.
     assert_eq!(ended_with(std::process::id()), code(ExitCode::Internal));
     assert_eq!(ended_with(std::process::id() + 1), code(ExitCode::Failed));
 }

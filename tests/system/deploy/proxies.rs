@@ -1,4 +1,5 @@
-//! HAProxy and nginx with the settings of docs/proxies.md: during a rolling restart of three nodes no request fails, although clients do not retry.
+//! Tests HAProxy and nginx with the settings in docs/proxies.md. No request fails during a rolling restart of three
+//! nodes, although the clients do not retry.
 
 use crate::support::{Bed, PATIENCE, block_on, healthy_three};
 use bytes::Bytes;
@@ -20,13 +21,14 @@ struct Proxy(Child);
 
 impl Drop for Proxy {
     fn drop(&mut self) {
-        let pid = i32::try_from(self.0.id()).expect("a pid");
+        let pid = i32::try_from(self.0.id()).expect("the pid should fit in an i32");
         let _ = kill(Pid::from_raw(pid), Signal::SIGTERM);
         let _ = self.0.wait();
     }
 }
 
-/// The settings in this section of docs/proxies.md, with the nodes' addresses, and `listen` as the proxy's own.
+/// Returns the proxy configuration from `section` of docs/proxies.md, with the nodes' addresses and the proxy's
+/// `listen` address filled in.
 fn settings(section: &str, bed: &Bed, listen: SocketAddr) -> String {
     let page = include_str!("../../../docs/proxies.md");
     let (_, rest) = page.split_once(&format!("\n## {section}\n")).expect(section);
@@ -39,7 +41,7 @@ fn settings(section: &str, bed: &Bed, listen: SocketAddr) -> String {
     text.replace("bind :80", &format!("bind {listen}")).replace("listen 80", &format!("listen {listen}"))
 }
 
-/// `None`: the proxy is not installed.
+/// Starts a proxy. Returns `None` if it is not installed.
 fn start(program: &str, arguments: &[&str], dir: &Path) -> Option<Proxy> {
     let log = std::fs::File::create(dir.join("proxy.log")).unwrap();
     let child = Command::new(program)
@@ -52,7 +54,8 @@ fn start(program: &str, arguments: &[&str], dir: &Path) -> Option<Proxy> {
     child.ok().map(Proxy)
 }
 
-/// Reads and writes through the proxy until `stop` is set; returns how many requests succeeded, and the responses of the others.
+/// Reads and writes through the proxy until `stop` is set. Returns the number of successful requests and a description
+/// of each failure.
 async fn run_client(at: usize, proxy: SocketAddr, stop: Arc<AtomicBool>) -> (u32, Vec<String>) {
     let mut client = Client::new(proxy);
     let (mut succeeded, mut failures) = (0, Vec::new());
@@ -90,7 +93,8 @@ async fn rolling_restart_behind(start: impl FnOnce(&Bed, SocketAddr, &Path) -> O
     let clients = (0..CLIENTS).map(|at| tokio::spawn(run_client(at, listen, stop.clone())));
     let clients: Vec<_> = clients.collect();
     for at in 0..bed.cluster.nodes.len() {
-        // Proxies check health once a second. A node whose health is not checked would stop at once, without draining.
+        // Proxies check health once a second. A node whose health has not been checked would stop immediately, without
+        // draining.
         tokio::time::sleep(Duration::from_secs(2)).await;
         let node = &mut bed.cluster.nodes[at];
         node.signal(Signal::SIGTERM);
@@ -105,7 +109,7 @@ async fn rolling_restart_behind(start: impl FnOnce(&Bed, SocketAddr, &Path) -> O
         succeeded += of_client;
         failures.extend(failed);
     }
-    assert_eq!(failures, Vec::<String>::new(), "of {succeeded}\n{}", log());
+    assert_eq!(failures, Vec::<String>::new(), "{succeeded} other requests succeeded\n{}", log());
     assert!(succeeded > 1000, "{succeeded}");
 }
 
@@ -122,7 +126,7 @@ fn a_rolling_restart_behind_haproxy_fails_no_request() {
 fn a_rolling_restart_behind_nginx_fails_no_request() {
     block_on(rolling_restart_behind(|bed, listen, dir| {
         let file = dir.join("nginx.conf");
-        // Its temporary files go into this directory, too.
+        // Keep nginx's temporary files in the test directory.
         let dir_path = dir.display();
         let own = format!(
             "http {{\n  access_log off; client_body_temp_path {dir_path}/body; proxy_temp_path {dir_path}/proxy;"

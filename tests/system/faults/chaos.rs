@@ -1,4 +1,5 @@
-//! A short chaos run with fixed seeds, and tests that the runner notices a lost write and processes that end by themselves.
+//! Runs a short chaos test with fixed seeds, and checks that the runner detects lost writes and unexpected process
+//! exits.
 
 use crate::support::server_with_faults;
 use mareedb_chaos::cluster::{Setup, TestCluster};
@@ -22,25 +23,26 @@ fn plan(seed: u64, faults: &str, planted_fault: PlantedFault) -> Plan {
         load: Duration::from_secs(8),
         rate: 400,
         clients: 4,
-        faults: parse_list(faults).expect("names of the table"),
+        faults: parse_list(faults).expect("the fault names should be valid"),
         planted_fault,
         keep_keys: false,
     }
 }
 
-/// Runs rounds on one cluster of three.
+/// Runs one round per plan on a three-node cluster.
 async fn rounds(plans: &[Plan]) -> Vec<Round> {
     rounds_after(|_| (), plans).await
 }
 
-/// Runs rounds on one cluster of three, once something was done to it.
+/// Calls `before` on a new three-node cluster, then runs one round per plan.
 async fn rounds_after(before: impl FnOnce(&TestCluster), plans: &[Plan]) -> Vec<Round> {
     rounds_on(false, before, plans).await
 }
 
-/// With partitions the cluster has four nodes.
+/// Starts a cluster, calls `before` on it, and runs one round per plan. The cluster has four nodes with partitions, and
+/// three without.
 async fn rounds_on(has_partitions: bool, before: impl FnOnce(&TestCluster), plans: &[Plan]) -> Vec<Round> {
-    let dir = tempfile::tempdir().expect("a temporary directory");
+    let dir = tempfile::tempdir().expect("the temporary directory should be created");
     let setup = Setup {
         server: server_with_faults(),
         dir: dir.path().join("nodes"),
@@ -49,27 +51,27 @@ async fn rounds_on(has_partitions: bool, before: impl FnOnce(&TestCluster), plan
         disks: Disk::is_available(dir.path()),
         is_bft: false,
         has_partitions,
-        // Seeds 11 to 14 meet all kinds of faults.
+        // Enable TLS and users for seeds 11 to 14, which select from all kinds of faults.
         protection: if plans.first().is_some_and(|plan| plan.seed == 11) {
             Protection::Users
         } else {
             Protection::Open
         },
     };
-    let (cluster, _tasks): (Arc<TestCluster>, _) = TestCluster::start(&setup).await.expect("a cluster");
+    let (cluster, _tasks): (Arc<TestCluster>, _) = TestCluster::start(&setup).await.expect("the cluster should start");
     before(&cluster);
     let mut cursors = LogCursors::default();
     let mut done = Vec::new();
     for plan in plans {
-        done.push(run(&cluster, plan, &mut cursors).await.expect("a history"));
+        done.push(run(&cluster, plan, &mut cursors).await.expect("the history should be recorded"));
     }
-    cluster.stop().expect("nodes stop");
+    cluster.stop().expect("the nodes should stop");
     done
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn promises_hold_under_seeded_faults() {
-    // Chosen so that each manner and most faults occur.
+    // These seeds cover every kind of schedule and most faults.
     let plans: Vec<Plan> = [11, 12, 13, 14].map(|seed| plan(seed, "all", PlantedFault::None)).into();
     let rounds = rounds(&plans).await;
     for round in &rounds {
@@ -80,7 +82,7 @@ async fn promises_hold_under_seeded_faults() {
             round.findings,
             round.schedule
         );
-        // Fewer than on an idle machine, and enough to show something.
+        // This threshold is below what an idle machine achieves, but high enough for a meaningful check.
         assert!(round.line.ops["ok"] > 100, "{:?}", round.line);
         assert_eq!(round.line.undecided, 0, "{:?}", round.line);
     }
@@ -91,7 +93,7 @@ async fn promises_hold_under_seeded_faults() {
     }
 }
 
-/// PART-6: in the second round the nodes read ranges at too early a revision.
+/// PART-6: in the second round, a planted fault makes the nodes read ranges at a revision that is too old.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn promises_hold_while_partitions_are_split_and_moved_and_a_stale_scan_would_be_noticed() {
     let plans = [plan(3, "partition", PlantedFault::None), plan(4, "partition-split", PlantedFault::ScanAtOldestClock)];
@@ -115,7 +117,7 @@ async fn copies_that_are_tampered_with_are_found_named_and_healed() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_lost_write_would_be_noticed() {
     let plan = Plan {
-        // To show that no order explains a history, the judge tries them all, and few clients leave few.
+        // The checker tries every ordering to prove that none explains the history, so keep the history small.
         load: Duration::from_secs(3),
         clients: 1,
         ..plan(1, "none", PlantedFault::LostWrite)
@@ -123,7 +125,7 @@ async fn a_lost_write_would_be_noticed() {
     let rounds = rounds(&[plan]).await;
     let findings = &rounds[0].findings;
     assert!(findings.iter().any(|finding| finding.promise == "register"), "{findings:?}");
-    // Nothing but the hidden write is wrong.
+    // All findings must result from the lost write.
     assert!(
         findings.iter().all(|finding| ["register", "committed", "revisions"].contains(&finding.promise.as_str())),
         "{findings:?}"
@@ -135,8 +137,8 @@ async fn who_ends_that_nobody_has_ended_would_be_noticed() {
     let plan = Plan { load: Duration::from_secs(2), ..plan(2, "none", PlantedFault::None) };
     let plant = |cluster: &TestCluster| {
         let (_, log) = cluster.logs().swap_remove(0);
-        let mut log = File::options().append(true).open(log).expect("a log");
-        writeln!(log, "storaged ended: exit code 70 (why): it was planted").expect("a line");
+        let mut log = File::options().append(true).open(log).expect("the log file should exist");
+        writeln!(log, "storaged ended: exit code 70 (why): it was planted").expect("the log should be writable");
         cluster.node(1).signal(Signal::SIGKILL);
     };
     let rounds = rounds_after(plant, &[plan]).await;

@@ -1,4 +1,4 @@
-//! Jumps of the wall clock, on real nodes.
+//! Tests wall clock jumps on real nodes.
 
 use crate::support::{Bed, PATIENCE, bed_of, healthy, leads_nothing, put_file, says, server_with_faults};
 use bytes::Bytes;
@@ -10,7 +10,7 @@ use std::time::Duration;
 
 const DAY_MS: u64 = 86_400_000;
 
-/// Puts a key with itself as idempotency key, and returns the revision.
+/// Writes a key, using its name as the idempotency key, and returns the revision.
 async fn put(node: &Node, key: &str) -> u64 {
     let response = node
         .client()
@@ -28,21 +28,21 @@ async fn put(node: &Node, key: &str) -> u64 {
     revision.unwrap_or_else(|| panic!("{key}: {} {body}", response.status))
 }
 
-/// Transfers the leaderships to this node, and repeats the request until it leads.
+/// Transfers leadership of all groups to the node at `index`, retrying until that node is the leader.
 async fn make_leader(bed: &Bed, at: usize) {
     let name = &bed.cluster.nodes[at].name;
     let path = format!("/v1/cluster/transfer-leadership?to={name}");
     let began = std::time::Instant::now();
     while bed.cluster.leader().await != Some(at) {
-        assert!(began.elapsed() < PATIENCE, "{name} does not come to lead");
+        assert!(began.elapsed() < PATIENCE, "{name} did not become leader");
         let mut client = bed.cluster.nodes[at].client();
-        // It may be refused for the moment: only the leader counts.
+        // The request may be rejected temporarily. The loop checks the resulting leader instead.
         let _ = client.request(Method::POST, &path, &[], Bytes::new(), Duration::from_secs(5)).await;
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
 }
 
-/// Waits until a node's metric `mareedb_clock_ahead` has this value.
+/// Waits until a node's `mareedb_clock_ahead` metric equals `ahead`.
 async fn await_clock_metric(node: &Node, ahead: u8) {
     let line = format!("\nmareedb_clock_ahead {ahead}\n");
     let began = std::time::Instant::now();
@@ -53,17 +53,18 @@ async fn await_clock_metric(node: &Node, ahead: u8) {
         if text.is_ok_and(|text| text.contains(&line)) {
             return;
         }
-        assert!(began.elapsed() < PATIENCE, "{}: mareedb_clock_ahead is never {ahead}", node.name);
+        assert!(began.elapsed() < PATIENCE, "{}: mareedb_clock_ahead did not become {ahead}", node.name);
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
 }
 
-/// LIN-3: a node whose clock is known to be ahead can be made leader, but its clock never gets into revisions: neither after the time for which
-/// it distrusts a jump, nor when its consensusd has just started and has seen no other clock.
+/// LIN-3: a node whose clock is known to be ahead can become leader, but its clock never affects revisions. This holds
+/// after the period in which the node distrusts a jump, and also when its consensusd has just started and has seen no
+/// other clock.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_that_is_known_to_be_ahead_leads_by_the_others_time() {
     let bed = healthy(bed_of(server_with_faults(), 3, "")).await;
-    let leader = bed.cluster.leader().await.expect("a healthy cluster");
+    let leader = bed.cluster.leader().await.expect("the cluster should have a leader");
     let victim = (leader + 1) % 3;
     let node = &bed.cluster.nodes[victim];
     let name = node.name.as_str();
@@ -75,7 +76,8 @@ async fn a_node_that_is_known_to_be_ahead_leads_by_the_others_time() {
             node.signal_daemon("consensusd", Signal::SIGKILL);
         }
         bed.cluster.await_status(PATIENCE, ahead).await.unwrap_or_else(|why| panic!("{why}"));
-        // A jump that is not known to be wrong would be followed by then. There is no event to wait for, since nothing is to happen.
+        // After this delay the node would follow a jump that it did not know to be wrong. Nothing should happen, so
+        // there is no event to wait for.
         tokio::time::sleep(Duration::from_secs(11)).await;
         make_leader(&bed, victim).await;
         let revision = put(node, round).await;
@@ -84,31 +86,32 @@ async fn a_node_that_is_known_to_be_ahead_leads_by_the_others_time() {
     }
 }
 
-/// ONCE-1, LIN-3: a leader whose clock jumps a day ahead gives up its leaderships; neither revisions nor expiry follow its clock.
+/// ONCE-1, LIN-3: a leader whose clock jumps a day ahead transfers its leadership. Neither revisions nor expiry follow
+/// its clock.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_leader_whose_clock_jumps_ahead_hands_over_and_nothing_expires() {
     let config = "[limits]\nidempotency_ttl_ms = 600000\n";
     let bed = healthy(bed_of(server_with_faults(), 3, config)).await;
-    let leader = bed.cluster.leader().await.expect("a healthy cluster");
+    let leader = bed.cluster.leader().await.expect("the cluster should have a leader");
     let node = &bed.cluster.nodes[leader];
     let name = node.name.as_str();
     let first = put(node, "before").await;
     put_file(node, "clock", &DAY_MS.to_string());
-    // It may still lead now; the same request follows when it does not.
+    // The node may still be the leader here. The request is repeated below, after the transfer.
     assert_eq!(put(node, "before").await, first);
     bed.cluster
         .await_status(PATIENCE, |status| says(status, "CLOCK_AHEAD", name) && leads_nothing(status, name))
         .await
         .unwrap_or_else(|why| panic!("{why}"));
     await_clock_metric(node, 1).await;
-    assert_eq!(put(node, "before").await, first, "applied again");
+    assert_eq!(put(node, "before").await, first, "the write was applied twice");
     let later = put(node, "after").await;
     let hour = (DAY_MS / 24) << 18;
     assert!(later > first && later < first + hour, "{first}, {later}");
     put_file(node, "clock", "0");
     crate::support::await_healthy(&bed).await;
     await_clock_metric(node, 0).await;
-    // When all clocks jump, none is ahead of a majority: revisions follow.
+    // When all clocks jump, no clock is ahead of the majority, so revisions follow the jump.
     for node in &bed.cluster.nodes {
         put_file(node, "clock", &DAY_MS.to_string());
     }
@@ -116,8 +119,8 @@ async fn a_leader_whose_clock_jumps_ahead_hands_over_and_nothing_expires() {
     let began = std::time::Instant::now();
     while put(node, &format!("all-{number}")).await < first + hour {
         number += 1;
-        assert!(began.elapsed() < PATIENCE, "revisions do not follow");
+        assert!(began.elapsed() < PATIENCE, "revisions did not follow the clocks");
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
-    assert_eq!(put(node, "before").await, first, "applied again");
+    assert_eq!(put(node, "before").await, first, "the write was applied twice");
 }

@@ -1,4 +1,4 @@
-//! Disks that stall, fail or are full, on real nodes.
+//! Tests stalled, failed and full disks on real nodes.
 
 use crate::support::{Bed, PATIENCE, bed, bed_of, healthy, leads_nothing, put_file, says, server_with_faults, settle};
 use mareedb_testbed::cluster::Node;
@@ -8,12 +8,12 @@ use serde_json::Value;
 use std::fs;
 use std::time::Duration;
 
-/// Sets the faults of a node's disk, see storaged/src/io/faults.rs; `""`: none.
+/// Injects faults into a node's disk (see storaged/src/io/faults.rs). An empty string clears them.
 fn set_faults(node: &Node, faults: &str) {
     put_file(node, "faults", faults);
 }
 
-/// Clients of all nodes except `excluded`.
+/// Starts a write load on all nodes except `excluded`.
 fn load(bed: &Bed, excluded: usize, prefix: &str) -> Load {
     let nodes = bed.cluster.nodes.iter().enumerate();
     Load::start(Plan {
@@ -25,13 +25,13 @@ fn load(bed: &Bed, excluded: usize, prefix: &str) -> Load {
     })
 }
 
-/// LIVE-3: the leaderships move, every node's status says why, and the cluster is healthy when the disk writes again. The invariant says two
-/// seconds; a test machine that does other work gets ten.
+/// LIVE-3: leadership moves away, every node's status reports the stall, and the cluster becomes healthy when the disk
+/// recovers. The invariant allows two seconds, but the test allows ten because the machine may be busy.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_leader_whose_disk_stalls_hands_over_until_it_writes_again() {
     let config = "[storage]\nstall_limit_ms = 300\n";
     let bed = healthy(bed_of(server_with_faults(), 3, config)).await;
-    let leader = bed.cluster.leader().await.expect("a healthy cluster");
+    let leader = bed.cluster.leader().await.expect("the cluster should have a leader");
     let load = load(&bed, leader, "stall-");
     let node = &bed.cluster.nodes[leader];
     set_faults(node, "delay_ms=4000");
@@ -45,7 +45,7 @@ async fn a_leader_whose_disk_stalls_hands_over_until_it_writes_again() {
     assert_eq!(put.status, 200, "{put:?}");
     let (before, since) = (load.acknowledged(), std::time::Instant::now());
     while load.acknowledged() < before + 50 {
-        assert!(since.elapsed() < PATIENCE, "no writes while a disk stalls");
+        assert!(since.elapsed() < PATIENCE, "writes made no progress during the disk stall");
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
     set_faults(node, "");
@@ -53,19 +53,19 @@ async fn a_leader_whose_disk_stalls_hands_over_until_it_writes_again() {
     settle(&bed, load).await;
 }
 
-/// STO-FAULT, on a leader and on a follower: the node exits with 83, also when it is started again, until the operator has removed
-/// `DISK_FAULT`; then it catches up.
+/// STO-FAULT: a leader or follower whose disk fails exits with code 83, and does so on every restart until the operator
+/// removes `DISK_FAULT`. The node then catches up.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_whose_disk_fails_does_not_start_until_the_operator_has_removed_the_mark() {
     let mut bed = healthy(bed_of(server_with_faults(), 3, "")).await;
-    let leader = bed.cluster.leader().await.expect("a healthy cluster");
+    let leader = bed.cluster.leader().await.expect("the cluster should have a leader");
     for (victim, prefix) in [(leader, "fault-a-"), ((leader + 1) % 3, "fault-b-")] {
         let load = load(&bed, victim, prefix);
         set_faults(&bed.cluster.nodes[victim], "fail_write");
         let node = &mut bed.cluster.nodes[victim];
         assert_eq!(node.await_exit(PATIENCE).unwrap(), Some(83));
         let log = node.log_tail();
-        assert!(log.contains("write of batch") && log.contains("error 5"), "{log}");
+        assert!(log.contains("cannot write batch") && log.contains("error 5"), "{log}");
         set_faults(node, "");
         let mark = node.data.join("DISK_FAULT");
         node.start().unwrap();
@@ -79,7 +79,7 @@ async fn a_node_whose_disk_fails_does_not_start_until_the_operator_has_removed_t
     }
 }
 
-/// Its status has the reason `DISK_FULL`, and reads are served as long as a few MiB are left; with none left it starts, too.
+/// The node reports `DISK_FULL`, and serves reads as long as a few MiB are free. It starts even with no free space.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_on_a_full_disk_restarts_and_reports_it() {
     let mut bed = healthy(bed_of(server_with_faults(), 1, "")).await;
@@ -90,7 +90,7 @@ async fn a_node_on_a_full_disk_restarts_and_reports_it() {
         let node = &mut bed.cluster.nodes[0];
         node.signal(Signal::SIGTERM);
         let ended = node.await_exit(PATIENCE).unwrap();
-        assert_eq!(ended, Some(0), "also while it waits for free space");
+        assert_eq!(ended, Some(0), "the node should stop cleanly even while it waits for free space");
         node.start().unwrap();
         let full = |status: &Value| {
             let reasons = status["reasons"].as_array().into_iter().flatten();
@@ -110,16 +110,17 @@ async fn a_node_on_a_full_disk_restarts_and_reports_it() {
     assert_eq!(written.status, 200, "{written:?}");
 }
 
-/// It could write on into files that are open, and nobody would ever read what it acknowledges then.
+/// Otherwise the node would keep writing to its open files, and the writes that it acknowledged would be lost.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_whose_data_directory_is_deleted_ends() {
     let mut bed = healthy(bed(1, "")).await;
     let node = &mut bed.cluster.nodes[0];
-    // At one moment: half a directory is damage, which has another code.
+    // Rename first so that the directory disappears atomically. A partly deleted directory counts as corruption, which
+    // has a different exit code.
     let aside = node.data.with_extension("deleted");
-    fs::rename(&node.data, &aside).expect("it is there");
-    fs::remove_dir_all(aside).expect("it is there");
-    let code = node.await_exit(PATIENCE).expect("it ends");
+    fs::rename(&node.data, &aside).expect("the directory should exist");
+    fs::remove_dir_all(aside).expect("the directory should exist");
+    let code = node.await_exit(PATIENCE).expect("the node should exit");
     assert_eq!(code, Some(83), "{}", node.log_tail());
-    assert!(node.log_tail().contains("was deleted while the node ran"));
+    assert!(node.log_tail().contains("was deleted while the node was running"));
 }

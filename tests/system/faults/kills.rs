@@ -1,4 +1,4 @@
-//! Daemons and nodes are killed under load, and no acknowledged write is lost.
+//! Tests that no acknowledged write is lost when daemons and nodes are killed under load.
 
 use crate::support::{Bed, PATIENCE, healthy_three, settle};
 use mareedb_testbed::cluster::DAEMONS;
@@ -32,7 +32,8 @@ async fn each_daemon_of_leader_and_follower_may_be_killed_under_load() {
         }
     }
     settle(&bed, load).await;
-    // On a loaded machine one follower may time out before the restart; two of four mean that restoring the leader fails.
+    // On a busy machine, a follower may occasionally time out before the daemon restarts. Two changes in four rounds
+    // mean that the leader fails to resume.
     assert!(moved.len() <= 1, "terms or leaders changed: {moved:#?}");
 }
 
@@ -68,13 +69,13 @@ async fn all_nodes_killed_at_once_come_back_with_every_acknowledged_write() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_restarted_storaged_serves_reads_without_a_further_write() {
     let bed = healthy_three().await;
-    let leader = bed.cluster.leader().await.expect("a leader");
+    let leader = bed.cluster.leader().await.expect("the cluster should have a leader");
     let node = &bed.cluster.nodes[leader];
     for number in 0..50 {
         let written = node.client().put(&format!("k{number}"), b"v").await.unwrap();
         assert_eq!(written.status, 200, "{written:?}");
     }
-    let pid = node.signal_daemon("storaged", nix::sys::signal::Signal::SIGKILL).expect("it runs");
+    let pid = node.signal_daemon("storaged", nix::sys::signal::Signal::SIGKILL).expect("the process should be running");
     // LIN-1
     let read = node.client().get("/v1/kv/k49").await.unwrap();
     assert_eq!(read.status, 200, "{read:?}");

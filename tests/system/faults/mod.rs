@@ -1,4 +1,4 @@
-//! Clusters under load while processes, disks, clocks and networks fail.
+//! Tests clusters under load while processes, disks, clocks and networks fail.
 
 mod chaos;
 mod clock;

@@ -1,4 +1,4 @@
-//! Nodes that are paused (SIGSTOP) and continue while requests wait.
+//! Tests nodes that are paused (SIGSTOP) and resumed while requests are waiting.
 
 use crate::support::{PATIENCE, bed_of, healthy, healthy_three, put_file, server_with_faults};
 use mareedb_api::v1::PutRequest;
@@ -12,29 +12,30 @@ use std::io::{Read, Write};
 use std::net::TcpStream;
 use std::time::Duration;
 
-/// Longer than what a gateway takes for a pause.
+/// A pause that exceeds the gateway's detection threshold.
 const PAUSE: Duration = Duration::from_millis(2_500);
 
-/// Signals all four processes, the supervisor last: it would otherwise miss their heartbeats.
+/// Signals all four processes of a node. The supervisor is last, because it would otherwise miss the daemons'
+/// heartbeats.
 fn signal_all(node: &Node, signal: Signal) {
     let mut pids: Vec<u32> = DAEMONS.iter().filter_map(|daemon| node.daemon_pid(daemon)).collect();
     pids.extend(node.pid());
     assert_eq!(pids.len(), 4);
     for pid in pids {
-        kill(Pid::from_raw(pid.cast_signed()), signal).expect("it runs");
+        kill(Pid::from_raw(pid.cast_signed()), signal).expect("the process should be running");
     }
 }
 
 fn connect(node: &Node) -> TcpStream {
-    let stream = TcpStream::connect(node.rest()).expect("a connection");
-    stream.set_read_timeout(Some(PATIENCE)).expect("a socket");
+    let stream = TcpStream::connect(node.rest()).expect("the node should accept the connection");
+    stream.set_read_timeout(Some(PATIENCE)).expect("the read timeout should be set");
     stream
 }
 
 fn send_put(mut stream: &TcpStream, key: &str, value: &str) {
     let length = value.len();
     let request = format!("PUT /v1/kv/{key} HTTP/1.1\r\nhost: x\r\ncontent-length: {length}\r\n\r\n{value}");
-    stream.write_all(request.as_bytes()).expect("it is sent");
+    stream.write_all(request.as_bytes()).expect("the request should be sent");
 }
 
 async fn put(node: &Node, key: &str, value: &str) {
@@ -43,19 +44,20 @@ async fn put(node: &Node, key: &str, value: &str) {
     assert!(matches!(status, Ok(200)), "{key}: {status:?}");
 }
 
-/// ONCE-2: they get 503 with the reason, and their connections are closed; requests over new connections are served.
+/// ONCE-2: the waiting writes get a 503 response with the reason, and their connections are closed. Requests on new
+/// connections are served.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn writes_that_waited_while_their_node_was_paused_are_not_applied() {
     let bed = healthy_three().await;
-    let leader = bed.cluster.leader().await.expect("a leader");
+    let leader = bed.cluster.leader().await.expect("the cluster should have a leader");
     for frozen in [(leader + 1) % 3, leader] {
         let node = &bed.cluster.nodes[frozen];
         let other = &bed.cluster.nodes[(leader + 2) % 3];
-        // One connection is in use before the pause, the kernel accepts the other one during it.
+        // One connection is in use before the pause, and the kernel accepts the other during the pause.
         let before = connect(node);
         send_put(&before, "before", "first");
         let mut response = [0; 12];
-        (&before).read_exact(&mut response).expect("an answer");
+        (&before).read_exact(&mut response).expect("the node should respond");
         assert_eq!(&response, b"HTTP/1.1 200");
         put(other, "meanwhile", "first").await;
         signal_all(node, Signal::SIGSTOP);
@@ -69,9 +71,9 @@ async fn writes_that_waited_while_their_node_was_paused_are_not_applied() {
         signal_all(node, Signal::SIGCONT);
         for mut waited in [before, meanwhile] {
             let mut response = String::new();
-            waited.read_to_string(&mut response).expect("it is closed");
+            waited.read_to_string(&mut response).expect("the node should close the connection");
             assert!(response.contains("HTTP/1.1 503"), "{response}");
-            assert!(response.contains("has stood still"), "{response}");
+            assert!(response.contains("this node was paused"), "{response}");
             assert!(response.contains("\"retryable\":true"), "{response}");
         }
         for key in ["before", "meanwhile"] {
@@ -82,33 +84,33 @@ async fn writes_that_waited_while_their_node_was_paused_are_not_applied() {
     }
 }
 
-/// The client is asked to make a new connection at once.
+/// The gateway asks the client to reconnect immediately.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_client_over_grpc_gets_few_refusals_after_a_pause() {
     let bed = healthy_three().await;
     let node = &bed.cluster.nodes[0];
     let url = format!("http://{}", node.grpc());
-    let mut client = KvClient::connect(url).await.expect("a connection");
+    let mut client = KvClient::connect(url).await.expect("the node should accept the connection");
     let request = || PutRequest { key: b"key".to_vec().into(), ..PutRequest::default() };
-    client.put(request()).await.expect("it is written");
+    client.put(request()).await.expect("the write should succeed");
     signal_all(node, Signal::SIGSTOP);
     let pause = async {
         tokio::time::sleep(PAUSE).await;
         signal_all(node, Signal::SIGCONT);
     };
     let (waited, ()) = tokio::join!(client.put(request()), pause);
-    let refusal = waited.expect_err("it has waited through the pause");
-    assert!(refusal.message().contains("has stood still"), "{refusal}");
-    // None, if the client has moved by now.
+    let refusal = waited.expect_err("a write that waited through the pause should be rejected");
+    assert!(refusal.message().contains("this node was paused"), "{refusal}");
+    // No further write is rejected if the client has already reconnected.
     let mut refused = 0;
     while let Err(status) = client.put(request()).await {
-        refused += u32::from(status.message().contains("has stood still"));
+        refused += u32::from(status.message().contains("this node was paused"));
     }
-    assert!(refused < 10, "{refused} writes were refused");
+    assert!(refused < 10, "{refused} writes were rejected");
 }
 
-/// Sends writes to a paused node, gives them up, and overwrites the keys through another node before the first one continues. Returns the
-/// verdict of the checker `late` on that history.
+/// Sends writes to a paused node, abandons them, and overwrites the keys through another node before the paused node
+/// resumes. Returns the `late` checker's verdict on that history.
 async fn overwrite_during_pause(frozen: &Node, other: &Node, keys: &[String]) -> Verdict {
     let recorder = Recorder::in_memory();
     let call = |key: &String, value: &str| Call::Put { key: key.clone(), value: value.to_owned() };
@@ -129,32 +131,32 @@ async fn overwrite_during_pause(frozen: &Node, other: &Node, keys: &[String]) ->
     let revision = |text: Option<&str>| text.and_then(|text| text.parse().ok());
     for (process, key) in (0..).zip(keys) {
         let newer = recorder.start(process, "other", call(key, "new"));
-        let response = other.client().put(key, b"new").await.expect("an answer");
+        let response = other.client().put(key, b"new").await.expect("the node should respond");
         let revision = revision(response.json()["revision"].as_str());
         newer.finish(Outcome::Ok(Answer::Written { revision }));
     }
     signal_all(frozen, Signal::SIGCONT);
-    // By then the node has applied or refused the waiting writes.
+    // Give the node time to apply or reject the waiting writes.
     tokio::time::sleep(PAUSE).await;
     for (process, key) in (0..).zip(keys) {
         let read =
             recorder.start(process, "other", Call::Get { key: key.clone(), consistency: Consistency::Linearizable });
         let path = format!("/v1/kv/{key}");
-        let response = other.client().get(&path).await.expect("an answer");
+        let response = other.client().get(&path).await.expect("the node should respond");
         let header = response.headers.get("mareedb-revision");
         read.finish(Outcome::Ok(Answer::Value {
             value: Some(String::from_utf8_lossy(&response.body).into_owned()),
             revision: revision(header.and_then(|value| value.to_str().ok())),
         }));
     }
-    late::check(&recorder.take().expect("a history")).verdict()
+    late::check(&recorder.take().expect("the history should be recorded")).verdict()
 }
 
-/// ONCE-2: the checker `late` finds the late writes of nodes that do not notice their pauses, and none with the others.
+/// ONCE-2: the `late` checker finds late writes when pause detection is disabled, and none when it is enabled.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_write_that_is_applied_late_is_found() {
     let bed = healthy(bed_of(server_with_faults(), 3, "")).await;
-    let leader = bed.cluster.leader().await.expect("a leader");
+    let leader = bed.cluster.leader().await.expect("the cluster should have a leader");
     let frozen = &bed.cluster.nodes[(leader + 1) % 3];
     let other = &bed.cluster.nodes[(leader + 2) % 3];
     let keys = |round: usize| (0..20).map(|n| format!("k{round}.{n}")).collect::<Vec<_>>();
@@ -165,5 +167,5 @@ async fn a_write_that_is_applied_late_is_found() {
             return;
         }
     }
-    panic!("no write is applied late");
+    panic!("no late write was detected");
 }

@@ -1,4 +1,5 @@
-//! What programs rely on holds over borders: scans, watches, idempotency keys, leases, backups, TamperLock.
+//! Tests that scans, watches, idempotency keys, leases, backups and TamperLock keep their guarantees across partition
+//! boundaries.
 
 use super::{are_at_rest, await_partitions, cli, client_at, done};
 use crate::support::{PATIENCE, bed, healthy, healthy_three};
@@ -19,11 +20,11 @@ async fn keys(client: &Client, request: v1::RangeRequest) -> Vec<String> {
     }
 }
 
-/// The next so many changes.
+/// Waits for at least `count` changes, and returns their revisions and keys.
 async fn changes(watch: &mut Watch, count: usize) -> Vec<(u64, String)> {
     let mut all = Vec::new();
     while all.len() < count {
-        let next = tokio::time::timeout(PATIENCE, watch.changes()).await.expect("a change").unwrap();
+        let next = tokio::time::timeout(PATIENCE, watch.changes()).await.expect("a change should arrive").unwrap();
         all.extend(next.iter().map(|change| (change.revision, String::from_utf8_lossy(&change.key).into_owned())));
     }
     all
@@ -50,26 +51,26 @@ async fn a_split_changes_nothing_for_clients_but_transactions_over_its_border() 
     let leaders = |all: &[v1::PartitionStatus]| all.iter().map(|it| it.leader.clone()).collect::<BTreeSet<_>>().len();
     await_partitions(&nodes[0], "a leader on each node", |all| are_at_rest(all) && leaders(all) == 3).await;
 
-    // ONCE-1: the child knows the idempotency keys.
+    // ONCE-1: the child partition inherits the idempotency keys.
     assert_eq!(other.put("k/z", "1").idempotency_key("k/z").await.unwrap(), written[0].0);
-    // PART-6: through one node revisions grow, whatever the partition.
+    // PART-6: writes through one node get increasing revisions, regardless of the partition.
     for key in ["k/u", "k/b", "k/n"] {
         written.push((client.put(key, "1").await.unwrap(), key.to_owned()));
     }
     assert!(written.is_sorted(), "{written:?}");
-    // WATCH-7: a watch from before the split, and one that begins there.
+    // WATCH-7: check a watch opened before the split, and a new watch that starts at a revision before the split.
     assert_eq!(changes(&mut watch, 6).await, written);
     let request = v1::WatchRequest { ranges: vec![prefix("k/")], from_revision: written[1].0, ..Default::default() };
     assert_eq!(changes(&mut client.watch_by(request).await.unwrap(), 4).await, written[2..]);
 
-    // Its progress reaches the revision of one partition, although nothing has changed there.
+    // A watch's progress reaches a revision written in one partition, although no watched key has changed.
     let request = v1::WatchRequest { ranges: vec![prefix("k/")], progress_ms: 100, ..Default::default() };
     let mut calm = client.watch_by(request).await.unwrap();
     let elsewhere = client.put("a/0", "1").await.unwrap();
     let reached = async {
         while !matches!(calm.next().await.unwrap(), mareedb_client::Event::Progress(at) if at >= elsewhere) {}
     };
-    tokio::time::timeout(PATIENCE, reached).await.expect("progress");
+    tokio::time::timeout(PATIENCE, reached).await.expect("the watch should report progress");
     drop(calm);
 
     let in_order =
@@ -82,7 +83,8 @@ async fn a_split_changes_nothing_for_clients_but_transactions_over_its_border() 
         ["k/a", "k/p", "k/u", "k/z"]
     );
 
-    // PART-6: a revision that a client has made up moves no clock, also where no partition is left to refuse it.
+    // PART-6: a revision invented by a client advances no clock, even if no partition remains to be scanned that would
+    // reject it.
     let made_up = v1::RangeRequest {
         prefix: Some("k/".into()),
         order: v1::Order::KeyDescending.into(),
@@ -99,7 +101,7 @@ async fn a_split_changes_nothing_for_clients_but_transactions_over_its_border() 
     assert_eq!(client.get("k/a").await.unwrap().unwrap().value, "1");
     assert!(cli(&nodes[0], &["partition", "merge", "2"]).1.contains("cannot be merged"));
 
-    // LEASE-6: a lease has keys in any partition, and takes them along when it is revoked, or is not renewed.
+    // LEASE-6: a lease can have keys in any partition. They are deleted when the lease is revoked or expires.
     other.put("k/o", "1").lease(&lease).await.unwrap();
     let exported = done(&nodes[0], &["export", "--prefix", "k/o"]);
     let exported: serde_json::Value = serde_json::from_str(exported.lines().next().unwrap()).unwrap();
@@ -114,7 +116,7 @@ async fn a_split_changes_nothing_for_clients_but_transactions_over_its_border() 
     changes(&mut ends, 4).await;
     assert_eq!(client.count(prefix("y/")).await.unwrap(), 0);
 
-    // A key whose end would write over the border keeps it from being drawn.
+    // A split is rejected if a key's expiry would write across the new boundary.
     client.put("a/1", "1").ttl(Duration::from_secs(600)).on_expiry("a/9", None).await.unwrap();
     let (code, text) = cli(&nodes[0], &["partition", "split", "a/5"]);
     assert!(code != 0 && text.contains("on_expiry"), "{text}");
@@ -125,7 +127,7 @@ async fn a_split_changes_nothing_for_clients_but_transactions_over_its_border() 
     done(&nodes[1], &["backup", &file]);
     let all = client.list(prefix("k/")).await.unwrap().items;
 
-    // LIVE-8: a sleeping partition gets a new leader, too. One that is watched stays awake.
+    // LIVE-8: a sleeping partition also gets a new leader. Close the watches first, because they keep partitions awake.
     drop((watch, ends));
     let asleep = await_partitions(&nodes[0], "sleep", |all| all[1].state == "asleep" && are_at_rest(all)).await;
     let at = nodes.iter().position(|node| Some(&node.name) == asleep[1].leader.as_ref()).unwrap();
@@ -155,7 +157,7 @@ async fn partitions_split_by_size_where_that_is_switched_on_and_an_import_crosse
     };
     let all = await_partitions(node, "splits by size", |all| all.len() > 1 && are_small(all)).await;
     assert!((4..=8).contains(&all.len()), "{all:?}");
-    // SM-5: each has swept the others' keys.
+    // SM-5: each partition has removed the keys outside its range.
     assert_eq!(all.iter().filter_map(|it| it.bytes).sum::<u64>(), (0..100).map(|at| 5 + 3_000 + at * 20).sum::<u64>());
     done(node, &import);
     node.kill9().unwrap();

@@ -1,4 +1,5 @@
-//! Locks work in any partition, and are rejected where a border would let two holders get the same token.
+//! Tests that locks work in any partition, and are rejected if a partition boundary would let two holders get the same
+//! token.
 
 use super::{are_at_rest, await_partitions, client_at, done};
 use crate::support::{PATIENCE, bed, healthy, healthy_three};
@@ -24,14 +25,14 @@ async fn a_lock_whose_queue_spans_partitions_is_rejected() {
         assert!(held.release().await.unwrap());
     };
     let both = async { tokio::join!(other.lock("job", &second), split_during_the_wait) };
-    let (waited, ()) = timeout(PATIENCE, both).await.expect("the wait ends");
+    let (waited, ()) = timeout(PATIENCE, both).await.expect("the lock request should return");
     let rejected = waited.map(|lock| lock.token()).unwrap_err();
     assert_eq!(rejected.code(), Some(ErrorCode::TxnSpansPartitions), "{rejected}");
     second.revoke().await.unwrap();
 
     let rejected = other.lock("job", &first).await.map(|lock| lock.token()).unwrap_err();
-    assert!(rejected.to_string().contains("cannot name a lock"), "{rejected}");
-    assert_eq!(other.count(prefix("job/")).await.unwrap(), 0, "a rejected request is not queued");
+    assert!(rejected.to_string().contains("cannot be used as a lock name"), "{rejected}");
+    assert_eq!(other.count(prefix("job/")).await.unwrap(), 0, "a rejected request should not be queued");
 
     for name in ["before", "later"] {
         let lock = other.lock(name, &first).await.unwrap();
@@ -59,7 +60,7 @@ async fn a_split_by_size_keeps_the_queue_of_a_lock_together() {
     }
     client.put("later", vec![7; 20_000]).await.unwrap();
     await_partitions(node, "a split", |all| all.len() == 2 && are_at_rest(all)).await;
-    // A last key with most of the bytes is split off, too.
+    // The last key can also be split off if it holds most of the bytes.
     client.put("z", vec![7; 90_000]).await.unwrap();
     await_partitions(node, "another split", |all| all.len() == 3 && all[2].start == "z").await;
     client.lock("job", &leases[0]).await.unwrap();

@@ -1,4 +1,4 @@
-//! Partitions on real nodes: what clients see of them, and how they are split, spread and healed under load.
+//! Tests partitions on real nodes: their effect on clients, and how they are split, spread and healed under load.
 
 mod data;
 mod locks;
@@ -15,12 +15,13 @@ use mareedb_testbed::cluster::Node;
 use mareedb_testbed::tls;
 use std::time::{Duration, Instant};
 
-/// A client that asks this node alone.
+/// Returns a client that connects only to `node`.
 fn client_at(node: &Node) -> Client {
     Client::from(Connection::secured(vec![node.grpc()], PATIENCE / 4, tls::security(node.rest())))
 }
 
-/// Waits until the partitions are so, as a node shows them. Nodes send no event of that.
+/// Polls a node until its partition list satisfies `predicate`, and returns the list. Nodes send no event for these
+/// changes.
 async fn await_partitions(node: &Node, what: &str, is_so: impl Fn(&[PartitionStatus]) -> bool) -> Vec<PartitionStatus> {
     let end = Instant::now() + PATIENCE;
     loop {
@@ -36,7 +37,7 @@ async fn await_partitions(node: &Node, what: &str, is_so: impl Fn(&[PartitionSta
     }
 }
 
-/// Whether nothing is under way, and each partition is led by the node that is to lead it.
+/// Returns whether no change is in progress and every partition is led by its preferred leader.
 fn are_at_rest(all: &[PartitionStatus]) -> bool {
     all.iter().all(|it| ["serving", "asleep"].contains(&&*it.state) && it.leader == it.preferred_leader)
 }

@@ -1,4 +1,4 @@
-//! Requests as clients of release 0.2.0 send them, which know nothing of partitions.
+//! Tests the requests that 0.2.0 clients send. Those clients are unaware of partitions.
 
 use super::{await_partitions, client_at, done};
 use crate::support::{Bed, PATIENCE, bed, cli_at, healthy};
@@ -56,7 +56,7 @@ async fn a_revision_alone_finds_its_receipt_unless_two_partitions_have_it() {
     };
 
     done(node, &["put", "z", "2"]);
-    // Both chains have the write from before the split.
+    // Both partitions' chains contain the write from before the split.
     for key in ["early", "z"] {
         let by_revision = receipt(&format!("{key}-revision"), "--revision", &revision_of(key).await).unwrap();
         assert_eq!(by_revision, receipt(key, "--key", key).unwrap());

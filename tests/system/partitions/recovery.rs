@@ -1,4 +1,4 @@
-//! All nodes are killed while partitions are being split. They come back, or one goes on alone.
+//! Tests restart and single-node recovery after all nodes are killed during partition splits.
 
 use super::{are_at_rest, await_partitions, client_at};
 use crate::support::{Bed, bed, done, healthy, healthy_three, recover, run_recover, stop};
@@ -12,7 +12,7 @@ fn key(number: usize) -> String {
     format!("k/{number:02}")
 }
 
-/// Writes the keys, splits at one after the other, and kills all nodes once there are so many partitions.
+/// Writes the keys, splits at each key in turn, and kills all nodes once the partition count reaches `partitions`.
 async fn killed_while_splitting(partitions: usize) -> Bed {
     let mut bed = healthy_three().await;
     let nodes = &mut bed.cluster.nodes;
@@ -36,7 +36,7 @@ async fn killed_while_splitting(partitions: usize) -> Bed {
     bed
 }
 
-/// Each key is there, and can be written.
+/// Asserts that every key exists and can be written.
 async fn check_keys(node: &Node) {
     let client = client_at(node);
     assert_eq!(client.count(prefix("k/")).await.unwrap(), KEYS as u64);
@@ -45,7 +45,7 @@ async fn check_keys(node: &Node) {
     }
 }
 
-/// LIVE-8: more partitions than a node campaigns for at once.
+/// LIVE-8: the cluster has more partitions than a node campaigns for concurrently.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn all_partitions_elect_leaders_after_a_restart_of_all_nodes() {
     let mut bed = killed_while_splitting(KEYS / 2).await;
@@ -60,9 +60,9 @@ async fn all_partitions_elect_leaders_after_a_restart_of_all_nodes() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_survivor_ends_the_splits_that_it_was_in() {
     let mut bed = killed_while_splitting(4).await;
-    // One may know of a partition that it has not cut yet.
+    // A node may know of a partition that it has not yet cloned from the parent.
     let has_all = |node: &&mut Node| run_recover(node, &["plan"]).status.success();
-    let node = bed.cluster.nodes.iter_mut().find(has_all).expect("a node with all partitions");
+    let node = bed.cluster.nodes.iter_mut().find(has_all).expect("at least one node should have all partitions");
     recover(node);
     let name = node.name.clone();
     await_partitions(node, "one voter", |all| are_at_rest(all) && all.iter().all(|it| it.voters == [name.clone()]))
@@ -76,7 +76,7 @@ async fn a_copy_with_writes_across_partitions_is_sound() {
     let node = &mut bed.cluster.nodes[0];
     done(node, &["partition", "split", &key(KEYS / 2)]);
     let client = client_at(node);
-    // Each write follows one of the other partition, and a read of both moves their clocks.
+    // Writes alternate between the partitions, and a read across both advances their clocks.
     for number in 0..KEYS / 2 {
         client.put(key(number), "1").await.unwrap();
         client.put(key(KEYS - 1 - number), "1").await.unwrap();

@@ -1,4 +1,5 @@
-//! `placement = "spread"` under load: nothing is lost, done twice or refused while partitions are split, moved and healed.
+//! Tests `placement = "spread"` under load. No write is lost, applied twice or rejected while partitions are split,
+//! moved and healed.
 
 use super::{are_at_rest, await_partitions, client_at, done};
 use crate::support::{Bed, PATIENCE, bed};
@@ -16,7 +17,7 @@ pub fn are_whole(all: &[PartitionStatus]) -> bool {
         && all.iter().all(|it| it.voters.len() == 3 && it.learners.is_empty() && it.failures_tolerated == 1)
 }
 
-/// Five nodes, of which four have formed a cluster with TLS and users.
+/// Prepares five nodes, and forms a cluster with TLS and users from the first four.
 async fn four_of_five() -> Bed {
     let mut bed = bed(5, "").protected_by(Protection::Users);
     let hosts: Vec<_> = bed.cluster.nodes[..4].iter().map(|node| node.host).collect();
@@ -28,7 +29,7 @@ async fn four_of_five() -> Bed {
     for node in &mut bed.cluster.nodes[..4] {
         node.start().unwrap();
     }
-    await_partitions(&bed.cluster.nodes[0], "three replicas of four", are_whole).await;
+    await_partitions(&bed.cluster.nodes[0], "three replicas among four nodes", are_whole).await;
     bed.close();
     bed
 }
@@ -53,11 +54,11 @@ async fn partitions_follow_the_nodes_that_come_and_go() {
     let is_even = |all: &[PartitionStatus], names: &[&str]| {
         are_whole(all) && names.iter().all(|name| held_by(all, name).abs_diff(24 / names.len()) <= 1)
     };
-    await_partitions(&nodes[0], "spread over four", |all| is_even(all, &["node1", "node2", "node3", "node4"])).await;
+    await_partitions(&nodes[0], "an even spread over four nodes", |all| is_even(all, &["node1", "node2", "node3", "node4"])).await;
 
     nodes[4].start().unwrap();
     done(&nodes[0], &["cluster", "add-node", &nodes[4].peer_addr()]);
-    let all = await_partitions(&nodes[0], "spread over five", |all| {
+    let all = await_partitions(&nodes[0], "an even spread over five nodes", |all| {
         is_even(all, &["node1", "node2", "node3", "node4", "node5"])
     })
     .await;
@@ -71,10 +72,10 @@ async fn partitions_follow_the_nodes_that_come_and_go() {
     assert_eq!(done(&nodes[1], &["partition", "move", &id, "--leader", to]), format!("{to} leads partition {id}.\n"));
 
     done(&nodes[0], &["cluster", "drain", "node3"]);
-    assert_eq!(held_by(&await_partitions(&nodes[0], "an answer", |_| true).await, "node3"), 0);
+    assert_eq!(held_by(&await_partitions(&nodes[0], "any response", |_| true).await, "node3"), 0);
     assert!(done(&nodes[0], &["cluster", "remove-node", "node3"]).contains("node3 removed"));
 
-    // PART-7: the replicas of a dead node are made anew.
+    // PART-7: the replicas of a dead node are recreated on other nodes.
     nodes[3].kill9().unwrap();
     await_partitions(&nodes[0], "healed", |all| are_whole(all) && held_by(all, "node4") == 0).await;
 
@@ -82,7 +83,7 @@ async fn partitions_follow_the_nodes_that_come_and_go() {
         client_at(&nodes[4]).put(key, "1").await.unwrap();
         assert_eq!(tokio::time::timeout(PATIENCE, watch.changes()).await.unwrap().unwrap()[0].key, key);
     }
-    // LEASE-6: a revocation is its user's deletion in other partitions, too.
+    // LEASE-6: deletions caused by a revocation are attributed to the revoking user, even in other partitions.
     let client = client_at(&nodes[4]);
     let lease = client.lease(PATIENCE).await.unwrap();
     client.put("mark/z", "2").lease(&lease).await.unwrap();
@@ -99,7 +100,7 @@ async fn partitions_follow_the_nodes_that_come_and_go() {
         assert_eq!((verdict.lost, verdict.twice, verdict.found), (Vec::new(), Vec::new(), summary.acknowledged));
     }
 
-    // PART-5: it drops what has moved away, and gets new replicas.
+    // PART-5: the restarted node drops the replicas that have moved away, and receives new ones.
     nodes[3].start().unwrap();
     await_partitions(&nodes[3], "back", |all| is_even(all, &["node1", "node2", "node4", "node5"])).await;
 }

@@ -1,4 +1,4 @@
-//! Receipts, checkpoints, seals and rebuilds, of partitions that are split off and move away.
+//! Tests receipts, checkpoints, seals and rebuilds for partitions that are split and moved.
 
 use super::spread::are_whole;
 use super::{await_partitions, client_at, done};
@@ -7,7 +7,7 @@ use mareedb_api::ErrorCode;
 use mareedb_client::prefix;
 use tokio::time::timeout;
 
-/// Five nodes with three replicas of each partition, so that one can move away from most of its nodes.
+/// Starts five nodes with three replicas per partition, so that a majority of a partition's replicas can move.
 async fn five() -> Bed {
     spread(bed(5, "")).await
 }
@@ -17,7 +17,7 @@ async fn spread(mut bed: Bed) -> Bed {
         node.add_setting("cluster", "placement = \"spread\"").unwrap();
         node.start().unwrap();
     }
-    await_partitions(&bed.cluster.nodes[0], "three replicas of five", are_whole).await;
+    await_partitions(&bed.cluster.nodes[0], "three replicas among five nodes", are_whole).await;
     bed
 }
 
@@ -34,7 +34,7 @@ async fn proofs_hold_wherever_a_partition_goes() {
     done(first, &["partition", "split", "z/"]);
     done(first, &["put", "z/late", "2", "--receipt", &late]);
     let move_on = ["tamperlock", "verify", "--since", &history, "--save", &history];
-    assert!(done(first, &move_on[..4]).contains("Partitions that are new since: 1."));
+    assert!(done(first, &move_on[..4]).contains("New partitions: 1."));
     assert!(done(first, &move_on).contains("and 1 more with"));
     let from_receipt = dir.path().join("from-receipt").display().to_string();
     done(first, &["tamperlock", "verify", "--receipt", &late, "--save", &from_receipt]);
@@ -46,7 +46,7 @@ async fn proofs_hold_wherever_a_partition_goes() {
     for (from, to) in voters.iter().zip(others) {
         done(first, &["partition", "move", &id, "--from", from, "--to", &to.name]);
     }
-    // TL-7: only one of those that had it is left, and the node that is asked has it no longer.
+    // TL-7: only one of the original voters remains, and the queried node no longer holds the partition.
     let asked = nodes.iter().find(|node| node.name == voters[0]).unwrap();
     await_partitions(asked, "moved", |all| are_whole(all) && !all[1].voters.contains(&voters[1])).await;
     done(asked, &["tamperlock", "receipt", &again, "--key", "z/early"]);
@@ -61,7 +61,7 @@ async fn proofs_hold_wherever_a_partition_goes() {
     let sealed = done(asked, &["tamperlock", "seal", "--limit", "1m"]);
     assert!(sealed.contains(&format!("Group {id}: root")), "{sealed}");
     let rebuilt = done(asked, &["tamperlock", "rebuild", &voters[2], "--limit", "1m"]);
-    assert!(rebuilt.contains(&format!("Group {id}: {} has a new copy", voters[2])), "{rebuilt}");
+    assert!(rebuilt.contains(&format!("Group {id}: {} was rebuilt", voters[2])), "{rebuilt}");
 }
 
 /// WATCH-6
@@ -77,15 +77,15 @@ async fn a_watch_ends_when_a_former_leader_that_fed_it_is_rebuilt() {
         done(outsider, &["partition", "move", "1", "--leader", leader]);
         for _ in 0..2 {
             client.put("k", "v").await.unwrap();
-            timeout(PATIENCE, watch.changes()).await.unwrap().expect("a new leader alone does not end it");
+            timeout(PATIENCE, watch.changes()).await.unwrap().expect("a leader change alone should not close the watch");
         }
     }
     done(outsider, &["tamperlock", "rebuild", &partition.voters[0], "--limit", "1m"]);
-    let ended = timeout(PATIENCE, watch.changes()).await.expect("the watch ends").unwrap_err();
+    let ended = timeout(PATIENCE, watch.changes()).await.expect("the watch should be closed").unwrap_err();
     assert_eq!(ended.code(), Some(ErrorCode::RevisionCompacted), "{ended}");
 }
 
-/// TL-3: both right replicas move away, and their successors are copies of the wrong one.
+/// TL-3: both correct replicas move away, and their replacements are copied from the divergent replica.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn moves_do_not_let_a_wrong_copy_win() {
     let bed =
@@ -97,7 +97,7 @@ async fn moves_do_not_let_a_wrong_copy_win() {
     let client = client_at(leader);
     done(leader, &["partition", "move", "1", "--leader", &leader.name]);
     put_file(leader, "odd-outcome", "pair");
-    // So much that the log does not have all.
+    // Write enough data that the start of the log is purged.
     let end = std::time::Instant::now() + PATIENCE;
     let mut after = 0;
     while after < 300 {

@@ -1,6 +1,6 @@
 //! Runs the fuzz targets on their committed corpora and seeds, as a regression test for what fuzzing has found.
 
-// Only the fuzzer uses some of it.
+// Some items are used only by the fuzzer.
 #[allow(dead_code)]
 #[path = "../../fuzz/src/lib.rs"]
 mod targets;
@@ -14,14 +14,14 @@ fn no_input_of_the_corpora_makes_a_target_panic() {
         let dir = corpora.join(target.name);
         let mut inputs: Vec<_> = std::fs::read_dir(&dir)
             .unwrap_or_else(|error| panic!("{}: {error}", dir.display()))
-            .map(|entry| entry.expect("an entry").path())
+            .map(|entry| entry.expect("the directory entry should be readable").path())
             .collect();
         assert!(!inputs.is_empty(), "{}", dir.display());
         inputs.sort();
         for input in inputs {
-            // Printed only when the test fails: the last one is the culprit.
+            // This output is shown only if the test fails. The last path is then the failing input.
             eprintln!("{}", input.display());
-            (target.run)(&std::fs::read(&input).expect("an input"));
+            (target.run)(&std::fs::read(&input).expect("the input should be readable"));
         }
         for seed in (target.seeds)() {
             (target.run)(&seed);

@@ -1,18 +1,18 @@
-//! Checks docs/invariants.md, and the lists that it points to, against the code: each id stands at its rule and in a test, and no
-//! id stands in the code that the page does not have.
+//! Checks docs/invariants.md and the lists that it links to against the code. Each invariant id must appear where it is
+//! enforced and in a test, and every id in the code must be documented.
 
 use std::collections::BTreeSet;
 use std::path::Path;
 
 const PAGE: &str = "docs/invariants.md";
-/// Pages with a row for each id of the page's ranges.
+/// The pages that have one table row for each id that `PAGE` lists only as part of a range.
 const LISTS: [&str; 3] = ["docs/formats/ring.md", "docs/formats/log.md", "docs/formats/state.md"];
-/// Names of files and folders of tests.
+/// The names of files and folders that contain only test code.
 const TEST_NAMES: [&str; 5] = ["hostile", "model", "random", "testing", "tests"];
-/// Names of files whose ids are neither rule nor test: failpoints break rules.
+/// The names of failpoint files. Failpoints break invariants, so their ids count as neither enforcement nor tests.
 const FAILPOINT_NAMES: [&str; 2] = ["failpoint", "world"];
 
-/// A row of a table whose first cell has ids.
+/// A table row whose first cell contains invariant ids.
 struct Row {
     ids: Vec<String>,
     /// The cell with the files that enforce the rule.
@@ -20,7 +20,8 @@ struct Row {
     line: String,
 }
 
-/// The ids in a cell: `A-1 to A-3, B-X` are four. `None`: the cell has something else.
+/// Parses the ids in a table cell. For example, `A-1 to A-3, B-X` yields four. Returns `None` if the cell contains
+/// anything else.
 fn ids_in_cell(cell: &str) -> Option<Vec<String>> {
     let mut ids = Vec::new();
     for part in cell.split(", ") {
@@ -49,7 +50,7 @@ fn rows(page: &str) -> Vec<Row> {
         .collect()
 }
 
-/// A file of code.
+/// A Rust source file.
 struct Source {
     path: String,
     text: String,
@@ -60,7 +61,7 @@ impl Source {
         self.path == name || self.path.ends_with(&format!("/{name}"))
     }
 
-    /// The text outside of its tests, and that of its tests.
+    /// Splits the file into its production code and its test code.
     fn parts(&self) -> (&str, &str) {
         let text = self.text.as_str();
         let names: Vec<&str> = self.path.split('/').map(|name| name.trim_end_matches(".rs")).collect();
@@ -91,7 +92,7 @@ fn sources(dir: &Path, root: &Path, found: &mut Vec<Source>) {
     }
 }
 
-/// The ids of these families in a text.
+/// Returns the invariant ids in `text` that belong to one of `families`.
 fn ids<'a>(text: &'a str, families: &BTreeSet<&str>) -> BTreeSet<&'a str> {
     text.split(|c: char| !c.is_ascii_uppercase() && !c.is_ascii_digit() && c != '-')
         .filter(|word| {
@@ -125,23 +126,23 @@ fn each_id_stands_at_its_rule_and_in_a_test() {
         }
         for id in ids(&file.text, &families) {
             if !on_page.contains(id) {
-                errors.push(format!("{}: {id} is no promise", file.path));
+                errors.push(format!("{}: {id} is not a documented invariant", file.path));
             }
         }
     }
     for id in &on_page {
         // No assertion can check that a cluster is live.
         if !id.starts_with("LIVE-") && !ruled.contains(id.as_str()) {
-            errors.push(format!("{id} stands at no rule"));
+            errors.push(format!("{id} does not appear in production code"));
         }
         if !tested.contains(id.as_str()) {
-            errors.push(format!("{id} stands in no test"));
+            errors.push(format!("{id} does not appear in any test"));
         }
     }
     for row in page.iter().chain(&lists) {
         for id in &row.ids {
             if !on_page.contains(id) || (row.ids.len() > 1 && !listed.contains(id)) {
-                errors.push(format!("{id} stands on one page and not on the other"));
+                errors.push(format!("{id} is missing from either the invariants page or the format pages"));
             }
         }
         for name in row.line.split('`').filter(|word| word.ends_with(".rs")) {
@@ -149,7 +150,7 @@ fn each_id_stands_at_its_rule_and_in_a_test() {
             let stands = |id: &str| of.iter().any(|file| ids(&file.text, &families).contains(id));
             for id in &row.ids {
                 if of.is_empty() || (row.enforced_by.contains(name) && !stands(id)) {
-                    errors.push(format!("{id} does not stand in {name}, or there is none"));
+                    errors.push(format!("{id} does not appear in {name}, or the file does not exist"));
                 }
             }
         }

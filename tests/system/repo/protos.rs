@@ -1,4 +1,4 @@
-//! The published interface works with the standard tools. The build uses another compiler, which accepts more.
+//! Checks that the published protobuf files compile with protoc. The build uses a more lenient compiler.
 
 use std::path::Path;
 use std::process::Command;
@@ -9,6 +9,6 @@ fn protoc_compiles_every_file_of_the_api() {
     let files = std::fs::read_dir(root.join("mareedb/v1")).unwrap().map(|entry| entry.unwrap().path());
     let mut protoc = Command::new("protoc");
     protoc.args(["--fatal_warnings", "--descriptor_set_out=/dev/null", "--proto_path"]).arg(&root).args(files);
-    let compiled = protoc.output().expect("./test installs protoc");
+    let compiled = protoc.output().expect("protoc should have been installed by ./test");
     assert!(compiled.status.success(), "{}", String::from_utf8_lossy(&compiled.stderr));
 }

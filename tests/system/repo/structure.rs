@@ -1,9 +1,9 @@
-//! Checks rules of ARCHITECTURE.md: some libraries are used in one folder only, and links between pages lead somewhere.
+//! Checks the rules of ARCHITECTURE.md: some libraries are confined to one folder, and links between pages are valid.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
-/// Libraries that only these folders may use, so that they can be replaced there.
+/// Libraries that are confined to the listed folders, so that they are easy to replace.
 const ONLY_IN: [(&str, &[&str]); 4] = [
     ("malachite", &["consensusd/src/bft/core/"]),
     ("openraft", &["consensusd/src/raft/"]),
@@ -12,21 +12,21 @@ const ONLY_IN: [(&str, &[&str]); 4] = [
 ];
 
 fn root() -> &'static Path {
-    Path::new(env!("CARGO_MANIFEST_DIR")).parent().expect("the workspace")
+    Path::new(env!("CARGO_MANIFEST_DIR")).parent().expect("the crate should be in the workspace")
 }
 
-/// Folders of what is built or installed.
+/// Returns whether a folder holds build output or installed packages.
 fn built(name: &str) -> bool {
     name == "target" || name == "node_modules"
 }
 
-/// All files with this ending, without what is built.
+/// Returns all files whose names end with `suffix`, skipping generated and hidden folders.
 fn files(ending: &str) -> Vec<PathBuf> {
     let mut found = Vec::new();
     let mut folders = vec![root().to_owned()];
     while let Some(folder) = folders.pop() {
-        for entry in std::fs::read_dir(&folder).expect("a folder") {
-            let path = entry.expect("an entry").path();
+        for entry in std::fs::read_dir(&folder).expect("the folder should be readable") {
+            let path = entry.expect("the directory entry should be readable").path();
             let name = path.file_name().unwrap_or_default().to_string_lossy();
             if path.is_dir() && !built(&name) && !name.starts_with('.') {
                 folders.push(path);
@@ -40,7 +40,7 @@ fn files(ending: &str) -> Vec<PathBuf> {
 }
 
 fn relative(path: &Path) -> String {
-    let path = path.strip_prefix(root()).expect("in the workspace");
+    let path = path.strip_prefix(root()).expect("the path should be in the workspace");
     path.display().to_string()
 }
 
@@ -49,21 +49,22 @@ fn libraries_are_used_only_in_their_folders() {
     let mut violations = Vec::new();
     for path in files(".rs") {
         let name = relative(&path);
-        let text = std::fs::read_to_string(&path).expect("a source");
+        let text = std::fs::read_to_string(&path).expect("the source file should be readable");
         for (library, folders) in ONLY_IN {
             let is_inside = folders.iter().any(|folder| name.starts_with(folder));
             if text.contains(library) && !is_inside && !name.ends_with("repo/structure.rs") {
-                violations.push(format!("{name} names {library}"));
+                violations.push(format!("{name} mentions {library}"));
             }
         }
     }
     assert!(violations.is_empty(), "{violations:#?}");
 }
 
-/// SEC-16. Nothing depends on the licence: nodes carry its text, and one file reads it for the status.
+/// SEC-16: no behaviour depends on the licence. Nodes store its text, and one file parses it for the status.
 #[test]
 fn the_licence_is_only_shown() {
-    // Who names it, beside the crate itself, the client and tests: the row, the request, the view, and what answers requests.
+    // Apart from the licence crate, the client and tests, only the metadata record, the request, the view and the
+    // request handlers may mention the licence.
     let carriers = [
         "consensusd/src/host/admin.rs",
         "consensusd/src/host/bft/approvals.rs",
@@ -87,7 +88,7 @@ fn the_licence_is_only_shown() {
     let mut named = BTreeSet::new();
     for path in files(".rs") {
         let name = relative(&path);
-        let text = std::fs::read_to_string(&path).expect("a source");
+        let text = std::fs::read_to_string(&path).expect("the source file should be readable");
         let is_test = name.contains("/tests");
         if is_test || !of_a_node.iter().any(|folder| name.starts_with(folder)) {
             continue;
@@ -105,7 +106,7 @@ fn the_licence_is_only_shown() {
 
 #[test]
 fn the_map_names_what_is_there() {
-    let map = std::fs::read_to_string(root().join("ARCHITECTURE.md")).expect("the map");
+    let map = std::fs::read_to_string(root().join("ARCHITECTURE.md")).expect("ARCHITECTURE.md should be readable");
     let is_folder = |name: &str| !name.is_empty() && root().join(name).is_dir();
     let named = map.split('`').skip(1).step_by(2);
     let paths = named.filter(|name| name.split_once('/').is_some_and(|(top, _)| is_folder(top)));
@@ -114,7 +115,7 @@ fn the_map_names_what_is_there() {
     assert!(gone.is_empty(), "{gone:?}");
 }
 
-/// The anchors of a page's headings, as code hosts make them.
+/// Returns the anchors that code hosting sites generate for a page's headings.
 fn anchors(page: &str) -> BTreeSet<String> {
     let headings = page.lines().filter(|line| line.starts_with('#'));
     let anchor = |heading: &str| {
@@ -129,7 +130,7 @@ fn anchors(page: &str) -> BTreeSet<String> {
     headings.map(anchor).collect()
 }
 
-/// Where the links of a page lead.
+/// Returns the targets of a page's links.
 fn links(page: &str) -> Vec<&str> {
     let after = page.split("](").skip(1);
     after.filter_map(|rest| rest.split(')').next()).collect()
@@ -139,13 +140,13 @@ fn links(page: &str) -> Vec<&str> {
 fn links_between_pages_lead_somewhere() {
     let mut dead = Vec::new();
     for path in files(".md") {
-        let page = std::fs::read_to_string(&path).expect("a page");
+        let page = std::fs::read_to_string(&path).expect("the page should be readable");
         for link in links(&page) {
             if link.contains("://") || link.contains(' ') {
                 continue;
             }
             let (file, anchor) = link.split_once('#').unwrap_or((link, ""));
-            let target = if file.is_empty() { path.clone() } else { path.parent().expect("a folder").join(file) };
+            let target = if file.is_empty() { path.clone() } else { path.parent().expect("the page should have a parent folder").join(file) };
             let is_there = if anchor.is_empty() {
                 target.exists()
             } else {

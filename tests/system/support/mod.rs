@@ -1,4 +1,4 @@
-//! What the whole-system tests share: a cluster of the executable under test, on addresses of its own.
+//! Shared helpers for the system tests. They run a cluster of the executable under test on reserved addresses.
 
 pub mod description;
 pub mod peer;
@@ -14,78 +14,79 @@ use std::process::{Command, Output};
 use std::time::{Duration, Instant};
 use tempfile::TempDir;
 
-/// A generous bound: a loaded machine is slow, a hang is for ever.
+/// The timeout for every wait. It is long enough for a busy machine, so only a hang should exceed it.
 pub const PATIENCE: Duration = Duration::from_secs(60);
 
-/// A cluster with its directory and addresses, which live as long as it does.
+/// A test cluster, together with its temporary directory and its reserved addresses.
 pub struct Bed {
     /// The nodes.
     pub cluster: Cluster,
     protection: Protection,
-    /// Where they live.
+    /// The directory that holds the nodes' files.
     _dir: TempDir,
-    /// Their addresses, claimed as long as they run; `None`: somebody else claims them.
+    /// The reservation of the nodes' addresses, or `None` if the caller reserves them.
     _addresses: Option<Addresses>,
 }
 
 impl Bed {
-    /// Nodes whose files and addresses are somebody else's choice.
+    /// Wraps a cluster whose files and addresses the caller has set up.
     pub fn over(cluster: Cluster, dir: TempDir) -> Bed {
         Bed { cluster, protection: Protection::Open, _dir: dir, _addresses: None }
     }
 
-    /// Makes the nodes require TLS, and [`healthy`] turn users on. The helpers of this module then act as a user with all permissions.
+    /// Makes the nodes require TLS unless `protection` is `Open`. With `Users`, [`healthy`] also enables
+    /// authentication, and this module's helpers then act as a user with all permissions.
     pub fn protected_by(mut self, protection: Protection) -> Bed {
         for node in self.cluster.nodes.iter().filter(|_| protection != Protection::Open) {
-            tls::require(node, &cli_path()).expect("a certificate");
+            tls::require(node, &cli_path()).expect("the certificate should be issued");
         }
         self.protection = protection;
         self
     }
 
-    /// Turns users on, if the cluster is to have them. Its first node has to serve.
+    /// Enables authentication if the cluster's protection includes users. The first node must be serving.
     pub fn close(&self) {
         let nodes = &self.cluster.nodes;
         if self.protection == Protection::Users {
-            tls::close(&nodes[0], nodes, &cli_path()).expect("the cluster is closed");
+            tls::close(&nodes[0], nodes, &cli_path()).expect("authentication should be enabled");
         }
     }
 }
 
-/// Prepares `count` nodes; nothing is started.
+/// Prepares `count` nodes without starting them.
 pub fn bed(count: u8, config: &str) -> Bed {
     bed_of(env!("CARGO_BIN_EXE_maree-db-server").into(), count, config)
 }
 
-/// Prepares `count` nodes of an executable of this version; nothing is started.
+/// Prepares `count` nodes that run `server`, without starting them. The executable must be of the current version.
 pub fn bed_of(server: PathBuf, count: u8, config: &str) -> Bed {
     let has_faults = server.ends_with("maree-db-server-faults");
     let bed = plain_bed_of(server, count, config);
     let mixed = bed.cluster.mix_io();
-    mixed.expect("configurations can be written");
+    mixed.expect("the configuration files should be writable");
     if has_faults {
-        bed.cluster.allow_faults().expect("configurations can be written");
+        bed.cluster.allow_faults().expect("the configuration files should be writable");
     }
     bed
 }
 
-/// The same of any executable.
+/// Prepares `count` nodes without the I/O and fault injection settings, so that `server` can be of any release.
 pub fn plain_bed_of(server: PathBuf, count: u8, config: &str) -> Bed {
     let addresses = Addresses::claim(count);
-    let dir = tempfile::tempdir().expect("a temporary directory");
+    let dir = tempfile::tempdir().expect("the temporary directory should be created");
     let cluster = Cluster::prepare(&Options {
         server,
         dir: dir.path().to_owned(),
         hosts: addresses.hosts.clone(),
         config: config.to_owned(),
     })
-    .expect("configurations can be written");
+    .expect("the configuration files should be writable");
     Bed { cluster, protection: Protection::Open, _dir: dir, _addresses: Some(addresses) }
 }
 
-/// Prepares nodes at places that somebody else claims, for example in network namespaces; nothing is started.
+/// Prepares nodes at addresses that the caller has reserved, such as in network namespaces, without starting them.
 pub fn bed_at(placements: &[Placement]) -> Bed {
-    let dir = tempfile::tempdir().expect("a temporary directory");
+    let dir = tempfile::tempdir().expect("the temporary directory should be created");
     let options = Options {
         server: env!("CARGO_BIN_EXE_maree-db-server").into(),
         dir: dir.path().to_owned(),
@@ -93,29 +94,30 @@ pub fn bed_at(placements: &[Placement]) -> Bed {
         config: String::new(),
     };
     let cluster = Cluster::prepare_at(&options, placements);
-    Bed::over(cluster.expect("configurations can be written"), dir)
+    Bed::over(cluster.expect("the configuration files should be writable"), dir)
 }
 
-/// Three nodes that have formed a healthy cluster.
+/// Starts three nodes and waits until they have formed a healthy cluster.
 pub async fn healthy_three() -> Bed {
     healthy(bed(3, "")).await
 }
 
 /// Starts all nodes and waits until they have formed a healthy cluster.
 pub async fn healthy(mut bed: Bed) -> Bed {
-    bed.cluster.start_all().expect("nodes start");
+    bed.cluster.start_all().expect("the nodes should start");
     await_healthy(&bed).await;
     bed.close();
     bed
 }
 
-/// Waits until all nodes are a healthy cluster.
+/// Waits until all nodes report a healthy cluster.
 pub async fn await_healthy(bed: &Bed) {
     let is_healthy = bed.cluster.await_healthy(PATIENCE).await;
     is_healthy.unwrap_or_else(|why| panic!("{why}"));
 }
 
-/// Asks until the answer is right, as an operator would: nodes send no event for these.
+/// Calls `poll` until it succeeds, for state changes that nodes send no event for. Panics with the last error after
+/// [`TIMEOUT`].
 pub async fn until<T>(mut ask: impl AsyncFnMut() -> Result<T, String>) -> T {
     let end = Instant::now() + PATIENCE;
     loop {
@@ -127,7 +129,7 @@ pub async fn until<T>(mut ask: impl AsyncFnMut() -> Result<T, String>) -> T {
     }
 }
 
-/// Waits until a node's status has this reason.
+/// Waits until a node's cluster status has a reason with `code`.
 pub async fn await_reason(node: &Node, code: &str) {
     shown(node, "/v1/cluster", |status| {
         status["reasons"].as_array().into_iter().flatten().any(|reason| reason["code"] == code)
@@ -135,7 +137,7 @@ pub async fn await_reason(node: &Node, code: &str) {
     .await;
 }
 
-/// A node's document at a path, once it is as wanted.
+/// Polls `path` on a node until the JSON response satisfies `predicate`, and returns that response.
 pub async fn shown(node: &Node, path: &str, is_wanted: impl Fn(&Value) -> bool) -> Value {
     until(async || match node.get_json(path).await {
         Ok(document) if is_wanted(&document) => Ok(document),
@@ -147,20 +149,21 @@ pub async fn shown(node: &Node, path: &str, is_wanted: impl Fn(&Value) -> bool) 
 /// Stops a node gracefully.
 pub fn stop(node: &mut Node) {
     node.signal(nix::sys::signal::Signal::SIGTERM);
-    assert_eq!(node.await_exit(PATIENCE).expect("it ends"), Some(0));
+    assert_eq!(node.await_exit(PATIENCE).expect("the node should exit"), Some(0));
 }
 
-/// Waits until one node leads all groups: if two were elected, one hands over some seconds later.
+/// Waits until one node leads all groups. If two nodes were elected, one transfers its leadership a few seconds later.
 pub async fn await_one_leader(bed: &Bed) {
     let has_one_leader = |status: &Value| {
-        let groups = status["groups"].as_array().expect("groups");
+        let groups = status["groups"].as_array().expect("the status should list the groups");
         groups.iter().all(|group| group["leader"] == groups[0]["leader"])
     };
     let agreed = bed.cluster.await_status(PATIENCE, has_one_leader).await;
     agreed.unwrap_or_else(|why| panic!("{why}"));
 }
 
-/// Stops a load and holds what every node has against what was acknowledged (DUR-1, ONCE-1); and no request has failed.
+/// Stops a load, and asserts that no request failed and that every node has applied each acknowledged write exactly
+/// once (DUR-1, ONCE-1).
 pub async fn settle(bed: &Bed, load: Load) {
     let plan = load.plan().clone();
     let summary = load.stop().await;
@@ -168,35 +171,35 @@ pub async fn settle(bed: &Bed, load: Load) {
     assert!(summary.acknowledged > 0);
     for node in &bed.cluster.nodes {
         let verdict = check(&plan, &summary, node.rest()).await.unwrap();
-        assert_eq!(verdict.lost, Vec::<String>::new(), "lost, by {}", node.name);
-        assert_eq!(verdict.twice, Vec::<String>::new(), "applied twice, by {}", node.name);
+        assert_eq!(verdict.lost, Vec::<String>::new(), "writes lost on {}", node.name);
+        assert_eq!(verdict.twice, Vec::<String>::new(), "writes applied twice on {}", node.name);
         assert_eq!(verdict.found, summary.acknowledged);
     }
 }
 
-/// Runs a test on a runtime of its own.
+/// Runs a future on a new runtime.
 pub fn block_on<T>(future: impl Future<Output = T>) -> T {
     tokio::runtime::Builder::new_multi_thread()
         .worker_threads(2)
         .enable_all()
         .build()
-        .expect("a runtime")
+        .expect("the runtime should start")
         .block_on(future)
 }
 
-/// The node that can be asked for faults, see storaged/src/io/faults.rs.
+/// Returns the path of the server executable that supports fault injection (see storaged/src/io/faults.rs).
 pub fn server_with_faults() -> PathBuf {
     env!("CARGO_BIN_EXE_maree-db-server-faults").into()
 }
 
-/// Puts a file into a node's data directory that is read at any moment: whole or not at all.
+/// Writes a file into a node's data directory. The write is atomic, because the node may read the file at any time.
 pub fn put_file(node: &Node, name: &str, text: &str) {
     let new = node.data.join(format!("{name}.new"));
-    fs::write(&new, text).expect("a data directory");
-    fs::rename(new, node.data.join(name)).expect("a data directory");
+    fs::write(&new, text).expect("the data directory should be writable");
+    fs::rename(new, node.data.join(name)).expect("the data directory should be writable");
 }
 
-/// Whether a cluster's status is degraded, for this reason, which names a node.
+/// Returns whether a cluster status is degraded and has a reason with `code` whose message contains `name`.
 pub fn says(status: &Value, code: &str, name: &str) -> bool {
     let reasons = status["reasons"].as_array();
     status["verdict"] == "degraded"
@@ -206,7 +209,7 @@ pub fn says(status: &Value, code: &str, name: &str) -> bool {
         })
 }
 
-/// Whether every group has a leader, and that is not this node.
+/// Returns whether every group has a leader other than the node `name`.
 pub fn leads_nothing(status: &Value, name: &str) -> bool {
     let elsewhere = |group: &Value| group["leader"] != name && !group["leader"].is_null();
     let groups = status["groups"].as_array();
@@ -247,19 +250,19 @@ fn cli_with(variables: Vec<(&str, String)>, endpoint: &str, arguments: &[&str]) 
         .args(arguments)
         .env_remove("MAREEDB_ENDPOINT")
         .output()
-        .expect("maree-db-cli runs")
+        .expect("maree-db-cli should run")
 }
 
-/// Exit code and all output of the command line client, which asks this node.
+/// Runs the command line client against `node`, and returns its exit code and combined output.
 pub fn cli_at(node: &Node, arguments: &[&str]) -> (i32, String) {
     let output = cli_with(tls::variables(node), &node.grpc(), arguments);
     (
-        output.status.code().expect("an exit code"),
+        output.status.code().expect("the CLI should exit with a code"),
         String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into(),
     )
 }
 
-/// The output of a command that has to end with this code.
+/// Runs a CLI command against `node`, asserts that it exits with `code`, and returns its output.
 #[track_caller]
 pub fn run(node: &Node, arguments: &[&str], code: i32) -> String {
     let (ended, text) = cli_at(node, arguments);
@@ -267,13 +270,13 @@ pub fn run(node: &Node, arguments: &[&str], code: i32) -> String {
     text
 }
 
-/// The output of a command that has to succeed.
+/// Runs a CLI command against `node`, asserts that it succeeds, and returns its output.
 #[track_caller]
 pub fn done(node: &Node, arguments: &[&str]) -> String {
     run(node, arguments, 0)
 }
 
-/// Runs `maree-db-server recover` at a node that was killed.
+/// Runs `maree-db-server recover` on a node that was killed.
 pub fn run_recover(node: &Node, arguments: &[&str]) -> Output {
     let end = Instant::now() + PATIENCE;
     loop {
@@ -283,9 +286,9 @@ pub fn run_recover(node: &Node, arguments: &[&str]) -> Output {
             .arg("--config")
             .arg(&node.config)
             .output()
-            .expect("it runs");
-        // The daemons outlive a killed supervisor for a moment.
-        let still_runs = String::from_utf8_lossy(&output.stderr).contains("the node runs");
+            .expect("the server should run");
+        // The daemons briefly outlive a killed supervisor.
+        let still_runs = String::from_utf8_lossy(&output.stderr).contains("the node is running");
         if !still_runs || Instant::now() >= end {
             return output;
         }
@@ -293,13 +296,13 @@ pub fn run_recover(node: &Node, arguments: &[&str]) -> Output {
     }
 }
 
-/// Lets the cluster go on with what a stopped node has, and starts that.
+/// Recovers the cluster from a stopped node's data, and starts that node.
 pub fn recover(node: &mut Node) {
     let plan = run_recover(node, &["plan"]);
     assert!(plan.status.success(), "{plan:?}");
     let text = String::from_utf8_lossy(&plan.stdout);
     let id = text.lines().next().and_then(|line| line.rsplit(' ').next());
-    let applied = run_recover(node, &["apply", "--cluster", id.expect("an id")]);
+    let applied = run_recover(node, &["apply", "--cluster", id.expect("the cluster id should be present")]);
     assert!(applied.status.success(), "{applied:?}");
-    node.start().expect("it starts");
+    node.start().expect("the node should start");
 }

@@ -1,4 +1,4 @@
-//! Poses as a node, on a stream to port 7001.
+//! A fake node that opens a peer stream to port 7001.
 
 use futures::{SinkExt, StreamExt};
 use mareedb_gatewayd::peer::frame::{Call, Codec, Frame, MAGIC, Purpose, Reply};
@@ -7,7 +7,7 @@ use mareedb_ipc::wire::lasting::hello::{NodeIdentity, PEER_PROTOCOL, PeerHello};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio_util::codec::Framed;
 
-/// A node of no cluster.
+/// Returns the identity of a node that belongs to no cluster.
 pub fn stranger(name: &str) -> NodeIdentity {
     NodeIdentity {
         name: name.into(),
@@ -20,15 +20,15 @@ pub fn stranger(name: &str) -> NodeIdentity {
     }
 }
 
-/// A stream for calls, whose hello was accepted.
+/// A peer stream for calls that has completed its handshake.
 pub struct Peer<S> {
     framed: Framed<S, Codec>,
-    /// Of the node at the other end.
+    /// The identity of the remote node.
     pub identity: NodeIdentity,
 }
 
 impl<S: AsyncRead + AsyncWrite + Unpin> Peer<S> {
-    /// The error: why it is not accepted.
+    /// Performs the handshake. If the stream is not accepted, the error describes the reason.
     pub async fn open(stream: S, identity: NodeIdentity) -> Result<Peer<S>, String> {
         let mut framed = Framed::new(stream, Codec::default());
         framed.write_buffer_mut().extend_from_slice(MAGIC);
@@ -41,7 +41,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Peer<S> {
         }
     }
 
-    /// `None`: the stream has ended.
+    /// Sends a call and returns the reply, or `None` if the stream has closed.
     pub async fn call(&mut self, call: Call) -> Option<Reply> {
         self.framed.send(Frame::Call(1, 5_000, Box::new(call))).await.ok()?;
         match self.framed.next().await?.ok()? {

@@ -13,7 +13,7 @@ pub enum Release {
 }
 
 impl Release {
-    /// The variable that names its directory.
+    /// Returns the name of the environment variable that points to the release's directory.
     pub fn variable(self) -> &'static str {
         match self {
             Release::First => "MAREEDB_RELEASED",
@@ -21,7 +21,8 @@ impl Release {
         }
     }
 
-    /// The directory with its executables. Without one, the test is reported as skipped.
+    /// Returns the directory with the release's executables. If none is set, reports the test as skipped and returns
+    /// `None`.
     pub fn dir(self) -> Option<PathBuf> {
         let Some(dir) = std::env::var_os(self.variable()).map(PathBuf::from) else {
             eprintln!("SKIPPED: {} is not set (see scripts/released)", self.variable());
@@ -36,17 +37,17 @@ impl Release {
     }
 }
 
-/// The server under test.
+/// Returns the path of the server under test.
 pub fn this_server() -> PathBuf {
     env!("CARGO_BIN_EXE_maree-db-server").into()
 }
 
-/// Restarts a node with another executable, and waits until the cluster is healthy and has taken more writes.
+/// Restarts a node with another executable, and waits until the cluster is healthy and has acknowledged more writes.
 pub async fn replace(bed: &mut Bed, at: usize, server: &Path, load: &Load) {
     let (before, node) = (load.acknowledged(), &mut bed.cluster.nodes[at]);
     stop(node);
     node.runs(server.to_owned());
-    node.start().expect("it starts");
+    node.start().expect("the node should start");
     await_healthy(bed).await;
     until(async || {
         assert_eq!(load.failed(), 0);

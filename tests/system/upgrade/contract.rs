@@ -1,4 +1,4 @@
-//! What programs were written against, as `0.1.0/` has it: it is all there still. A contract may grow.
+//! Checks that the API, metrics and settings recorded in `0.1.0/` still exist. Additions are allowed.
 
 use crate::support::releases::this_server;
 use crate::support::{PATIENCE, healthy, plain_bed_of};
@@ -10,18 +10,18 @@ use std::time::{Duration, Instant};
 
 fn released(name: &str) -> String {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../tests/system/upgrade/0.1.0");
-    fs::read_to_string(path.join(name)).expect("a file of the release")
+    fs::read_to_string(path.join(name)).expect("the release's file should be readable")
 }
 
-/// A part of a description of an API, with what it refers to in its place, and without what is for people. What a request must have may become
-/// less: that is left out, too.
+/// Normalizes part of an OpenAPI document by inlining references and removing documentation. Required fields and
+/// patterns are also removed, because constraints on requests may be relaxed.
 fn bare(document: &Value, part: &Value) -> Value {
     const LEFT_OUT: [&str; 7] = ["description", "example", "examples", "pattern", "required", "summary", "tags"];
     let referred = part["$ref"].as_str().and_then(|path| path.strip_prefix('#'));
     match referred.and_then(|path| document.pointer(path)).unwrap_or(part) {
         Value::Object(fields) => {
             let fields = fields.iter().filter(|(name, value)| {
-                // A property may have such a name.
+                // A schema property may have the same name as an ignored keyword.
                 let is_property = value.is_object() && !name.starts_with("example");
                 is_property || !LEFT_OUT.contains(&name.as_str())
             });
@@ -33,7 +33,7 @@ fn bare(document: &Value, part: &Value) -> Value {
     }
 }
 
-/// Where `new` lacks something that `old` has, or has it otherwise.
+/// Appends to `differences` everything in `old` that is missing or different in `new`.
 fn compare(at: &str, old: &Value, new: &Value, lacks: &mut Vec<String>) {
     match (old, new) {
         (Value::Object(old), Value::Object(new)) => {
@@ -58,13 +58,13 @@ fn compare(at: &str, old: &Value, new: &Value, lacks: &mut Vec<String>) {
             }
         }
         (old, new) if old == new => {}
-        // What one had to write as a condition is one of several ways by now.
+        // The only value that a condition used to accept is now one of several.
         (_, Value::Null) if at.ends_with("/schema/const") => {}
         (old, new) => lacks.push(format!("{at}: {old}, now {new}")),
     }
 }
 
-/// The name and the labels of each metric.
+/// Returns the names of the metrics on a Prometheus page.
 fn metrics(page: &str) -> BTreeSet<&str> {
     let lines = page.lines().filter(|line| !line.starts_with('#'));
     lines.filter_map(|line| line.split(['{', ' ']).next()).collect()
@@ -74,8 +74,8 @@ fn metrics(page: &str) -> BTreeSet<&str> {
 async fn the_released_api_and_metrics_are_all_there() {
     let bed = healthy(plain_bed_of(this_server(), 3, "")).await;
     let node = &bed.cluster.nodes[0];
-    let new = node.get_json("/openapi.json").await.expect("a description of the API");
-    let old: Value = serde_json::from_str(&released("openapi.json")).expect("JSON");
+    let new = node.get_json("/openapi.json").await.expect("the node should serve the OpenAPI document");
+    let old: Value = serde_json::from_str(&released("openapi.json")).expect("the released document should be JSON");
     let mut lacks = Vec::new();
     for part in ["/paths", "/components/schemas"] {
         let [old, new] = [&old, &new].map(|all| bare(all, all.pointer(part).expect(part)));
@@ -83,10 +83,10 @@ async fn the_released_api_and_metrics_are_all_there() {
     }
     assert_eq!(lacks, Vec::<String>::new());
     let old = released("metrics.txt");
-    // storaged tells a moment after its start what it has applied.
+    // storaged reports its applied index shortly after it starts.
     let end = Instant::now() + PATIENCE;
     loop {
-        let page = node.client().get("/metrics").await.expect("metrics");
+        let page = node.client().get("/metrics").await.expect("the node should serve its metrics");
         let page = String::from_utf8_lossy(&page.body).into_owned();
         let there = metrics(&page);
         let missing: Vec<&str> = old.lines().filter(|name| !there.contains(name)).collect();
@@ -98,7 +98,7 @@ async fn the_released_api_and_metrics_are_all_there() {
     }
 }
 
-/// Section, key and default of each setting.
+/// Returns the section, key and default of each setting in the configuration reference.
 fn settings(page: &str) -> BTreeSet<(String, String, String)> {
     let mut section = "";
     let mut found = BTreeSet::new();
@@ -122,6 +122,6 @@ fn the_released_settings_mean_what_they_did() {
     let (old, new) = (settings(&old), settings(&new));
     assert!(old.len() > 40, "{old:?}");
     let changed: Vec<&str> = old.difference(&new).map(|(_, key, _)| key.as_str()).collect();
-    // Longer than 100 ms, so that answers from far away count: half of the shortest election timeout.
+    // The default rose from 100 ms to half the minimum election timeout, so that responses from distant nodes count.
     assert_eq!(changed, ["heartbeat_ms`"]);
 }

@@ -1,4 +1,4 @@
-//! What a cluster is filled with before its executables change, and what has to be there afterwards.
+//! Fills a cluster with data before an upgrade, and verifies the data afterwards.
 
 use crate::support::{Bed, PATIENCE};
 use base64::Engine;
@@ -11,17 +11,17 @@ use serde::{Deserialize, Serialize};
 use serde_json::json;
 use std::collections::BTreeMap;
 
-/// A key in Base64: hash of its value, `create_revision`, `mod_revision`, `version`.
+/// Maps each Base64-encoded key to its value's hash, `create_revision`, `mod_revision` and `version`.
 type Items = BTreeMap<String, (String, String, String, u64)>;
 
-/// All that a client can read of a cluster.
+/// The client-visible contents of a cluster.
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Content {
-    /// The first three numbers of the nodes' addresses.
+    /// The first three octets of the nodes' addresses.
     pub base: String,
     pub cluster_id: String,
     pub items: Items,
-    /// A write that takes effect once, whichever version gets it again.
+    /// A write that must take effect only once, regardless of which version receives the retry.
     #[serde(default)]
     pub idempotent: Option<Idempotent>,
 }
@@ -33,9 +33,9 @@ pub struct Idempotent {
     pub revision: String,
 }
 
-/// The hash of a value in Base64.
+/// Returns the hexadecimal SHA-256 hash of a Base64-encoded value.
 fn hash(value: &str) -> String {
-    let value = STANDARD.decode(value).expect("Base64");
+    let value = STANDARD.decode(value).expect("the value should be Base64");
     let hash = ring::digest::digest(&ring::digest::SHA256, &value);
     hash.as_ref().iter().map(|byte| format!("{byte:02x}")).collect()
 }
@@ -43,12 +43,12 @@ fn hash(value: &str) -> String {
 async fn put(client: &mut Client, key: &str, value: Vec<u8>, headers: &[(&str, &str)]) -> Response {
     let path = format!("/v1/kv/{}", percent_encode(key));
     let answer = client.request(Method::PUT, &path, headers, value.into(), PATIENCE).await;
-    let answer = answer.expect("an answer");
+    let answer = answer.expect("the node should respond");
     assert_eq!(answer.status, 200, "{key}: {answer:?}");
     answer
 }
 
-/// Writes some of everything, and says what there is then.
+/// Performs a variety of writes, and returns the resulting contents of the cluster.
 pub async fn fill(bed: &Bed) -> Content {
     let node = &bed.cluster.nodes[0];
     let mut client = node.client();
@@ -64,34 +64,34 @@ pub async fn fill(bed: &Bed) -> Content {
     put(&mut client, "large", vec![7; 300_000], &[]).await;
     put(&mut client, "deleted", b"soon".to_vec(), &[]).await;
     let delete = client.request(Method::DELETE, "/v1/kv/deleted", &[], Bytes::new(), PATIENCE);
-    assert_eq!(delete.await.expect("an answer").status, 200);
+    assert_eq!(delete.await.expect("the node should respond").status, 200);
     let txn = json!({"success": [{"put": {"key": "txn/1", "value": "x"}}, {"put": {"key": "txn/2", "value": "y"}}]});
     let headers = [("content-type", "application/json")];
     let txn = client.request(Method::POST, "/v1/txn?encoding=utf8", &headers, txn.to_string().into(), PATIENCE);
-    let txn = txn.await.expect("an answer");
+    let txn = txn.await.expect("the node should respond");
     assert_eq!(txn.status, 200, "{txn:?}");
     let key = "once".to_owned();
     let written = put(&mut client, &key, b"once".to_vec(), &[("idempotency-key", "the only one")]).await;
-    let revision = written.json()["revision"].as_str().expect("a revision").to_owned();
+    let revision = written.json()["revision"].as_str().expect("the response should have a revision").to_owned();
     let mut content = read(node).await;
     content.idempotent = Some(Idempotent { key, revision });
     content
 }
 
-/// All that a node shows.
+/// Reads the contents of the cluster through `node`.
 pub async fn read(node: &Node) -> Content {
-    let status = node.get_json("/v1/cluster").await.expect("a status");
+    let status = node.get_json("/v1/cluster").await.expect("the node should return its status");
     let cluster_id = status["cluster_id"].as_str().unwrap_or_default().to_owned();
     let [a, b, c, _] = node.host.octets();
     let mut content = Content { base: format!("{a}.{b}.{c}"), cluster_id, items: Items::new(), idempotent: None };
     let mut token = String::new();
     loop {
         let path = format!("/v1/kv?page_token={}", percent_encode(&token));
-        let page = node.get_json(&path).await.expect("a page");
-        for item in page["items"].as_array().expect("items") {
+        let page = node.get_json(&path).await.expect("the page should be readable");
+        for item in page["items"].as_array().expect("the page should have items") {
             let text = |name: &str| item[name].as_str().unwrap_or_default().to_owned();
             let hash = hash(&text("value"));
-            let version = item["version"].as_u64().expect("a number");
+            let version = item["version"].as_u64().expect("the version should be a number");
             let found = (hash, text("create_revision"), text("mod_revision"), version);
             content.items.insert(text("key"), found);
         }
@@ -102,12 +102,12 @@ pub async fn read(node: &Node) -> Content {
     }
 }
 
-/// Every node shows this, and nothing else; and what takes effect once has done so.
+/// Asserts that retrying the idempotent write has no effect, and that every node returns exactly `expected`.
 pub async fn expect(bed: &Bed, expected: &Content) {
     if let Some(Idempotent { key, revision }) = &expected.idempotent {
         let mut client = bed.cluster.nodes[1].client();
         let again = put(&mut client, key, b"once".to_vec(), &[("idempotency-key", "the only one")]).await;
-        assert_eq!(again.json()["revision"], revision.as_str(), "it was written again");
+        assert_eq!(again.json()["revision"], revision.as_str(), "the write was applied twice");
     }
     for node in &bed.cluster.nodes {
         let found = read(node).await;
@@ -119,6 +119,6 @@ pub async fn expect(bed: &Bed, expected: &Content) {
             .map(|(key, _)| key)
             .collect();
         assert!(missing.is_empty(), "{}: lost or changed: {missing:?}", node.name);
-        assert_eq!(found.items.len(), expected.items.len(), "{}: more than was written", node.name);
+        assert_eq!(found.items.len(), expected.items.len(), "{}: found keys that were not written", node.name);
     }
 }

@@ -1,5 +1,5 @@
-//! Released nodes beside those of this version: rolling upgrades and downgrades under load, stored data, and the released
-//! command line. Without the released executables, only the data that is stored beside this file is tested.
+//! Tests compatibility with earlier releases: rolling upgrades and downgrades under load, stored data, and the released
+//! CLI. Without the released executables, only the data stored next to this file is tested.
 
 mod contract;
 mod data;
@@ -19,7 +19,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
 use std::time::{Duration, Instant};
 
-/// Replaces the nodes one by one, each as soon as the cluster is healthy with the one before.
+/// Restarts the nodes with `server` one at a time, waiting for a healthy cluster after each.
 async fn replace_all(bed: &mut Bed, server: &Path, load: &Load) {
     for at in 0..bed.cluster.nodes.len() {
         replace(bed, at, server, load).await;
@@ -39,7 +39,7 @@ async fn a_cluster_of_the_second_release_with_users_is_upgraded_and_split_under_
     let mut bed = healthy(plain_bed_of(old.clone(), 3, "").protected_by(Protection::Users)).await;
     let load = load_on(&bed, "second-");
     replace_all(&mut bed, &this_server(), &load).await;
-    // Until the upgrade is finished, a node can go back.
+    // A node can be downgraded until the upgrade is finalized.
     replace(&mut bed, 1, &old, &load).await;
     run(&bed.cluster.nodes[0], &["cluster", "finalize"], 1);
     replace(&mut bed, 1, &this_server(), &load).await;
@@ -66,7 +66,7 @@ fn a_cluster_is_upgraded_and_taken_back_under_load() {
     });
 }
 
-/// Runs a command of this release at a node, and returns what it prints.
+/// Runs the current CLI against a node, and returns its exit code and combined output.
 fn screen(node: &Node, arguments: &[&str]) -> (Option<i32>, String) {
     let output = crate::support::cli(&node.grpc(), arguments);
     let text = [&output.stdout[..], &output.stderr[..]].concat();
@@ -74,7 +74,8 @@ fn screen(node: &Node, arguments: &[&str]) -> (Option<i32>, String) {
     (output.status.code(), text)
 }
 
-/// Three nodes of the first release are upgraded under load; the members change once the upgrade is finished, and no node goes back from then on.
+/// Upgrades three 0.1.0 nodes under load. Once the upgrade is finalized, the membership can change and no node can be
+/// downgraded.
 #[test]
 fn members_change_once_the_upgrade_is_finished() {
     let Some(released) = Release::First.dir() else {
@@ -83,15 +84,15 @@ fn members_change_once_the_upgrade_is_finished() {
     let old = released.join("maree-db-server");
     block_on(async {
         let mut bed = plain_bed_of(old.clone(), 4, "");
-        let mut fourth = bed.cluster.nodes.pop().expect("four");
+        let mut fourth = bed.cluster.nodes.pop().expect("there should be four nodes");
         let founders: Vec<_> = bed.cluster.nodes.iter().map(|node| node.host).collect();
         for node in bed.cluster.nodes.iter().chain([&fourth]) {
-            node.set_peers(&founders).expect("a configuration");
+            node.set_peers(&founders).expect("the configuration file should be accessible");
         }
         let mut bed = healthy(bed).await;
         let load = load_on(&bed, "finished-");
         fourth.runs(this_server());
-        fourth.start().expect("it starts");
+        fourth.start().expect("the node should start");
         let addr = format!("{}:{GRPC_PORT}", fourth.host);
         let add = ["cluster", "add-node", &addr];
 
@@ -109,23 +110,23 @@ fn members_change_once_the_upgrade_is_finished() {
         let status = bed.cluster.await_status(PATIENCE, due).await;
         status.unwrap_or_else(|why| panic!("{why}"));
 
-        let chains = node.get_json("/v1/tamperlock").await.expect("a status");
+        let chains = node.get_json("/v1/tamperlock").await.expect("the node should return its status");
         assert_eq!(chains["state"], "off");
 
         let (code, text) = screen(node, &["put", "ends", "v", "--ttl", "1s"]);
         assert!(code == Some(1) && text.contains("cluster finalize"), "{text}");
         let (code, text) = screen(node, &["cluster", "finalize"]);
         assert_eq!(code, Some(0), "{text}");
-        // What the load writes is watched from the first revision of the new level on.
-        let db = mareedb_client::Client::connect([node.grpc()]).await.expect("a client");
+        // The load's writes can be watched starting at the first revision of the new format level.
+        let db = mareedb_client::Client::connect([node.grpc()]).await.expect("the client should connect");
         let mut from = mareedb_client::v1::WatchRequest {
             ranges: vec![mareedb_client::prefix("")],
             from_revision: 1,
             ..Default::default()
         };
-        let refused = db.watch_by(from.clone()).await.err().expect("that is before it").to_string();
+        let refused = db.watch_by(from.clone()).await.err().expect("revision 1 should be too old to watch").to_string();
         from.from_revision = refused.split([' ', ',']).find_map(|word| word.parse().ok()).expect(&refused);
-        let changes = db.watch_by(from).await.expect("a watch").changes().await.expect("a change");
+        let changes = db.watch_by(from).await.expect("the watch should start").changes().await.expect("a change should arrive");
         assert!(changes[0].key.starts_with(b"finished-"), "{changes:?}");
 
         let (code, text) = screen(node, &add);
@@ -134,37 +135,38 @@ fn members_change_once_the_upgrade_is_finished() {
         bed.cluster.nodes.push(fourth);
 
         settle(&bed, load).await;
-        // All four have one root of the data, most of which is older than the chain.
+        // All four nodes agree on the root of the data, most of which predates the chain.
         for command in ["seal", "verify"] {
             let (code, text) = screen(&bed.cluster.nodes[0], &["tamperlock", command]);
             assert_eq!(code, Some(0), "{text}");
         }
-        // The first release does not open what this one may have written since.
+        // Release 0.1.0 does not open data that this version may have written since finalization.
         let node = &mut bed.cluster.nodes[1];
         node.signal(Signal::SIGTERM);
-        node.await_exit(PATIENCE).expect("it ends");
+        node.await_exit(PATIENCE).expect("the node should exit");
         node.runs(old);
-        node.start().expect("it starts");
+        node.start().expect("the node should start");
 
-        let exit = node.await_exit(PATIENCE).expect("it ends");
+        let exit = node.await_exit(PATIENCE).expect("the node should exit");
         assert_eq!(exit, Some(82), "{}", node.log_tail());
         node.runs(this_server());
-        node.start().expect("it starts");
+        node.start().expect("the node should start");
 
         crate::support::await_healthy(&bed).await;
     });
 }
 
-/// Where to put an archive with the data that the next test makes, to be kept beside this file when a release is made.
+/// The environment variable that names a file in which the test below archives its data. At each release, such an
+/// archive is committed next to this file.
 const STORE: &str = "MAREEDB_STORE_DATA";
 
-/// Writes what [`opens_whole`] reads.
+/// Writes the archive that [`assert_archive_opens`] reads.
 fn store(bed: &Bed, content: &Content, archive: &Path) {
-    let dir = tempfile::tempdir().expect("a temporary directory");
-    let expected = serde_json::to_vec(content).expect("JSON");
-    fs::write(dir.path().join("expected.json"), expected).expect("a file");
+    let dir = tempfile::tempdir().expect("the temporary directory should be created");
+    let expected = serde_json::to_vec(content).expect("the content should serialize");
+    fs::write(dir.path().join("expected.json"), expected).expect("the file should be writable");
     for (node, name) in bed.cluster.nodes.iter().zip(["n1", "n2", "n3"]) {
-        std::os::unix::fs::symlink(&node.data, dir.path().join(name)).expect("a link");
+        std::os::unix::fs::symlink(&node.data, dir.path().join(name)).expect("the symlink should be created");
     }
     let stored = Command::new("tar")
         .args(["--directory", &dir.path().to_string_lossy()])
@@ -184,9 +186,9 @@ fn the_data_of_released_nodes_opens_whole() {
         let small = "[storage]\nsegment_bytes = 4325376\n";
         let mut bed = healthy(plain_bed_of(old, 3, small)).await;
         let content = data::fill(&bed).await;
-        // Two stop as they are told, and the third one has no time to.
+        // Two nodes stop gracefully, and the third is killed.
         bed.cluster.nodes[2].signal(Signal::SIGKILL);
-        bed.cluster.stop_all(PATIENCE).expect("they end");
+        bed.cluster.stop_all(PATIENCE).expect("the nodes should stop");
         if let Some(archive) = std::env::var_os(STORE) {
             store(&bed, &content, Path::new(&archive));
         }
@@ -198,25 +200,26 @@ fn the_data_of_released_nodes_opens_whole() {
     });
 }
 
-/// The data of a stopped cluster, as a test finds it: `n1`, `n2`, `n3`, and `expected.json` with a [`Content`].
+/// Starts a cluster from an archive and verifies its data. The archive holds the data directories `n1`, `n2` and `n3`,
+/// and a [`Content`] in `expected.json`.
 fn opens_whole(archive: &Path) {
-    let dir = tempfile::tempdir().expect("a temporary directory");
+    let dir = tempfile::tempdir().expect("the temporary directory should be created");
     let extracted = Command::new("tar")
         .args(["--directory", &dir.path().to_string_lossy()])
         .args(["--extract", "--file", &archive.to_string_lossy()])
         .status();
     assert!(extracted.is_ok_and(|status| status.success()), "{}", archive.display());
-    let expected = fs::read(dir.path().join("expected.json")).expect("what is expected");
-    let expected: Content = serde_json::from_slice(&expected).expect("what is expected");
-    // The members' addresses are in the data.
-    let host = |last: u8| -> Ipv4Addr { format!("{}.{last}", expected.base).parse().expect("an address") };
+    let expected = fs::read(dir.path().join("expected.json")).expect("the archive should contain expected.json");
+    let expected: Content = serde_json::from_slice(&expected).expect("expected.json should be valid");
+    // The data contains the members' addresses, so the nodes must reuse them.
+    let host = |last: u8| -> Ipv4Addr { format!("{}.{last}", expected.base).parse().expect("the address should be valid") };
     let end = Instant::now() + PATIENCE;
     let _claim = loop {
         match TcpListener::bind((host(254), GRPC_PORT)) {
             Ok(claim) => break claim,
-            // Another run of this test on this machine has them.
+            // Another run of this test on the same machine is using the addresses.
             Err(error) if Instant::now() < end => {
-                eprintln!("waits for {}: {error}", host(254));
+                eprintln!("waiting for {}: {error}", host(254));
                 std::thread::sleep(Duration::from_millis(200));
             }
             Err(error) => panic!("{}: {error}", host(254)),
@@ -229,9 +232,9 @@ fn opens_whole(archive: &Path) {
         hosts: hosts.clone(),
         config: String::new(),
     });
-    let cluster = cluster.expect("configurations can be written");
+    let cluster = cluster.expect("the configuration files should be writable");
     for (node, name) in cluster.nodes.iter().zip(["n1", "n2", "n3"]) {
-        fs::rename(dir.path().join(name), &node.data).expect("a data directory");
+        fs::rename(dir.path().join(name), &node.data).expect("the data directory should be writable");
     }
     block_on(async {
         let bed = healthy(Bed::over(cluster, dir)).await;
@@ -249,7 +252,7 @@ fn the_data_of_the_first_release_opens_whole() {
     }
 }
 
-/// Commands of release 0.1.0, in an order in which each finds what it needs.
+/// CLI commands of release 0.1.0. The order matters, because later commands use the keys of earlier ones.
 const COMMANDS: [&str; 19] = [
     "put k1 v1",
     "put k1 v2",
@@ -272,12 +275,13 @@ const COMMANDS: [&str; 19] = [
     "-o json node status",
 ];
 
-/// Units of figures, which depend on the figure.
+/// Units that are ignored in output, because they vary with the measured value.
 const UNITS: [&str; 9] = ["B", "kB", "MB", "GB", "TB", "us", "ms", "s", "min"];
 
-/// What is the same whenever it is said: digits, sizes of columns and what a version adds to a JSON document are not.
+/// Returns a command's exit code and the parts of its output that are stable between runs: the field paths and types of
+/// JSON, or the words of text without numbers and units.
 fn shape(output: &Output) -> (Option<i32>, BTreeSet<String>) {
-    // After an error's first line comes the way out. That is for people, and may be corrected.
+    // Compare only the first line of an error. The remedy that follows is meant for people and may change.
     let error = output.stderr.split(|byte| *byte == b'\n').next();
     let text = [&output.stdout[..], error.unwrap_or_default()].concat();
     let text = String::from_utf8_lossy(&text);
@@ -297,7 +301,7 @@ fn shape(output: &Output) -> (Option<i32>, BTreeSet<String>) {
     (output.status.code(), words)
 }
 
-/// The names in a JSON document, with the kinds of their values.
+/// Collects the field paths of a JSON document, each with the type of its value.
 fn names_of(json: &Value, at: &str, names: &mut BTreeSet<String>) {
     match json {
         Value::Object(fields) => {
@@ -322,7 +326,7 @@ fn the_released_command_line_finds_in_new_nodes_what_it_knows() {
     let Some(released) = Release::First.dir() else {
         return;
     };
-    // The leaders are asked: what a node says depends on its role, and any may win.
+    // Always query the leader, because the output depends on the node's role and any node may win the election.
     let run = async |bed: &Bed, command: &str| {
         await_one_leader(bed).await;
         let leader = bed.cluster.leader().await.unwrap_or_default();
@@ -331,13 +335,13 @@ fn the_released_command_line_finds_in_new_nodes_what_it_knows() {
             .args(command.split(' '))
             .env_remove("MAREEDB_ENDPOINT")
             .output();
-        shape(&output.expect("it runs"))
+        shape(&output.expect("the released CLI should run"))
     };
     block_on(async {
         let old = plain_bed_of(released.join("maree-db-server"), 3, "");
         let (old, new) = (healthy(old).await, healthy(plain_bed_of(this_server(), 3, "")).await);
         for command in COMMANDS {
-            // The leader tells the lags a moment after it leads.
+            // A new leader reports replication lag only after a short delay.
             let end = Instant::now() + PATIENCE;
             loop {
                 let (before, now) = (run(&old, command).await, run(&new, command).await);
@@ -346,7 +350,7 @@ fn the_released_command_line_finds_in_new_nodes_what_it_knows() {
                 if missing.is_empty() {
                     break;
                 }
-                assert!(Instant::now() < end, "{command}: {missing:?} of {:?}", now.1);
+                assert!(Instant::now() < end, "{command}: {missing:?} missing from {:?}", now.1);
             }
         }
     });

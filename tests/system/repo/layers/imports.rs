@@ -27,7 +27,7 @@ fn parse_tree<'a>(text: &'a str, mut path: ModulePath, found: &mut Vec<ModulePat
                 return after;
             }
             rest = parse_tree(rest, path.clone(), found);
-            rest = &rest[rest.find([',', '}']).expect("a closing brace")..];
+            rest = &rest[rest.find([',', '}']).expect("the import should have a closing brace")..];
         }
     }
     let (segment, rest) = text.split_at(text.find(|c| !is_identifier(c) && c != '*').unwrap_or(text.len()));

@@ -1,7 +1,7 @@
-//! A whole cluster in one process: the real consensusd over real rings, with models of storaged, gatewayd and the network.
+//! An in-process cluster: the real consensusd on real rings, with models of storaged, gatewayd and the network.
 //!
-//! Each consensusd is a thread with a runtime of its own; killing it drops the runtime, so that only what is in the rings stays. Time is the
-//! machine's.
+//! Each consensusd is a thread with its own runtime. Killing it drops the runtime, so only the contents of the rings
+//! survive. The cluster runs in real time.
 
 use crate::network::Network;
 use crate::storage::{Disk, Storage};
@@ -20,11 +20,11 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-/// A generous bound, since the machine may be slow.
+/// The time limit for waits. It is generous because the machine may be slow.
 pub const PATIENCE: Duration = Duration::from_secs(40);
 
 pub fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().expect("no poison")
+    mutex.lock().expect("the mutex should not be poisoned")
 }
 
 struct Daemon {
@@ -35,20 +35,20 @@ struct Daemon {
 impl Daemon {
     fn start(inheritance: Inheritance, planted: Option<Failpoint>) -> Daemon {
         let (kill, killed) = tokio::sync::oneshot::channel();
-        let config = serde_json::from_str(inheritance.config_json()).expect("a configuration");
+        let config = serde_json::from_str(inheritance.config_json()).expect("the configuration should be valid");
         let thread = std::thread::spawn(move || {
             plant(planted);
-            let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
+            let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("failed to build the runtime");
             runtime.block_on(async move {
                 tokio::select! {
                     biased;
                     _ = killed => {}
                     ended = mareedb_consensusd::run(inheritance, config) => {
-                        panic!("consensusd has ended: {:?}", ended.err().map(|ended| ended.to_string()))
+                        panic!("consensusd exited: {:?}", ended.err().map(|ended| ended.to_string()))
                     }
                 }
             });
-            // Its tasks are dropped, as when the process is killed.
+            // Drop all tasks, as if the process had been killed.
             runtime.shutdown_background();
         });
         Daemon { kill: Some(kill), thread: Some(thread) }
@@ -61,7 +61,7 @@ impl Drop for Daemon {
         if let Some(thread) = self.thread.take() {
             let ended = thread.join();
             if !std::thread::panicking() {
-                ended.expect("consensusd did not panic");
+                ended.expect("consensusd panicked");
             }
         }
     }
@@ -74,7 +74,7 @@ struct Node {
     daemon: Option<Daemon>,
 }
 
-/// The node that a test may add.
+/// The index of the spare node, which a test may add to the cluster.
 pub const SPARE: usize = 3;
 
 /// A cluster of three nodes, numbered from 0, and a spare one.
@@ -89,7 +89,7 @@ pub struct Cluster {
 pub struct Timing {
     pub heartbeat_ms: u64,
     pub min_ms: u64,
-    /// Longest election timeout and lease.
+    /// The maximum election timeout, which is also the duration of the leader lease.
     pub max_ms: u64,
 }
 
@@ -110,17 +110,17 @@ fn config(node: usize, timing: &Timing, change: &impl Fn(&mut Config)) -> Config
 }
 
 impl Cluster {
-    /// Starts three nodes, and waits until they have formed a cluster. `planted`: the failpoint that is set.
+    /// Starts three nodes with the failpoint `planted`, if any, and waits until they have formed a cluster.
     pub fn form(timing: &Timing, planted: Option<Failpoint>) -> Cluster {
         Cluster::form_with(timing, planted, |_| {})
     }
 
-    /// [`Cluster::form`] with other settings.
+    /// Like [`Cluster::form`], but applies `change` to each node's configuration.
     pub fn form_with(timing: &Timing, planted: Option<Failpoint>, change: impl Fn(&mut Config)) -> Cluster {
         Cluster::form_over(timing, planted, change, [1 << 20; 3])
     }
 
-    /// [`Cluster::form_with`] over rings of these sizes.
+    /// Like [`Cluster::form_with`], but with the given ring size for each node.
     pub fn form_over(
         timing: &Timing,
         planted: Option<Failpoint>,
@@ -128,7 +128,7 @@ impl Cluster {
         rings: [u64; 3],
     ) -> Cluster {
         let cluster = Cluster::begin(timing, planted, change, rings);
-        cluster.network.wait("the cluster forms", |views| {
+        cluster.network.wait("the cluster to form", |views| {
             (views.len() == 3 && views.values().all(|view| view.ready)).then_some(())
         });
         cluster
@@ -163,7 +163,7 @@ impl Cluster {
         self.start_storage(SPARE);
         self.start_consensus(SPARE);
         let is_up = |views: &BTreeMap<usize, ClusterView>| views.contains_key(&SPARE).then_some(());
-        self.network.wait("the spare node is up", is_up);
+        self.network.wait("the spare node to start", is_up);
         format!("127.0.0.{}:7001", SPARE + 1)
     }
 
@@ -188,30 +188,30 @@ impl Cluster {
         self.nodes[node].daemon = None;
     }
 
-    /// Replaces the links between a node's consensusd and storage; both are dead.
+    /// Replaces the links between a node's consensusd and storaged. Both must be stopped.
     pub fn renew_links(&mut self, node: usize) {
-        self.nodes[node].memory.renew_links(Role::Consensus, Role::Storage).expect("memory for links");
+        self.nodes[node].memory.renew_links(Role::Consensus, Role::Storage).expect("failed to allocate the links");
     }
 
-    /// Makes all writes on this node wait, or go on.
+    /// Pauses or resumes all writes on a node.
     pub fn pause_storage(&self, node: usize, paused: bool) {
-        let storage = self.nodes[node].storage.as_ref().expect("it runs");
+        let storage = self.nodes[node].storage.as_ref().expect("storaged should be running");
         storage.switches.paused.store(paused, Ordering::SeqCst);
     }
 
-    /// Makes this node apply nothing, or what it has missed.
+    /// Pauses or resumes the application of entries on a node.
     pub fn apply_late(&self, node: usize, late: bool) {
-        let storage = self.nodes[node].storage.as_ref().expect("it runs");
+        let storage = self.nodes[node].storage.as_ref().expect("storaged should be running");
         storage.switches.applies_late.store(late, Ordering::SeqCst);
     }
 
     pub fn storage_ready(&self, node: usize, ready: bool) {
-        let storage = self.nodes[node].storage.as_ref().expect("it runs");
+        let storage = self.nodes[node].storage.as_ref().expect("storaged should be running");
         storage.board.set(Gauge::Ready, u64::from(ready));
     }
 
     pub fn disk_stalls(&self, node: usize, stalls: bool) {
-        let storage = self.nodes[node].storage.as_ref().expect("it runs");
+        let storage = self.nodes[node].storage.as_ref().expect("storaged should be running");
         storage.board.set(Gauge::DiskStalled, u64::from(stalls));
     }
 
@@ -223,7 +223,7 @@ impl Cluster {
         &self.nodes[node].disk
     }
 
-    /// Waits for a leader of the data group, by its own view and that of another node.
+    /// Waits until a node leads the data group according to itself and at least one other node, and returns its index.
     pub fn leader(&self) -> usize {
         self.network.wait("a leader", |views| {
             (0..3).find(|node| {
@@ -240,7 +240,7 @@ impl Cluster {
     }
 
     pub fn leader_of_all(&self) -> usize {
-        self.network.wait("one leader of all groups", |views| {
+        self.network.wait("one node to lead all groups", |views| {
             let leads_all = |view: &ClusterView| {
                 let me = view.me.id;
                 me.is_some() && leads(view) && view.groups.iter().all(|group| group.leader == me)
@@ -250,11 +250,11 @@ impl Cluster {
         })
     }
 
-    /// The term of a node's durable vote in the data group.
+    /// Returns the term of a node's durable vote in the data group.
     pub fn term(&self, node: usize) -> u64 {
         self.disk(node)
             .look(|content| content.groups[&FIRST_DATA_GROUP].vote.map(|(vote, _)| vote.term))
-            .expect("a vote")
+            .expect("the node should have voted")
     }
 
     pub fn propose(&mut self, node: usize, key: &str, value: &str) -> std::sync::mpsc::Receiver<FromConsensus> {
@@ -282,7 +282,7 @@ impl Cluster {
     }
 
     pub fn transfer(&self, leader: usize, to: usize) -> Result<String, ConsensusError> {
-        let to = self.network().wait("an id", |views| views.get(&to).map(|view| view.me.id));
+        let to = self.network().wait("the target's node id", |views| views.get(&to).map(|view| view.me.id));
         let answers = self
             .network()
             .call(leader, |call| ToConsensus::Admin { call, request: AdminRequest::TransferLeadership { to } });
@@ -302,7 +302,7 @@ impl Cluster {
         self.write_until(node, key, value, Until(u64::MAX))
     }
 
-    /// [`Cluster::try_write`] with a deadline.
+    /// Like [`Cluster::try_write`], but with a deadline.
     pub fn write_until(&mut self, node: usize, key: &str, value: &str, until: Until) -> Result<(), String> {
         match self.propose_until(node, key, value, until).recv_timeout(Duration::from_secs(5)) {
             Ok(FromConsensus::Proposed { result: Ok(_), .. }) => Ok(()),
@@ -310,7 +310,7 @@ impl Cluster {
         }
     }
 
-    /// Writes at one of these nodes until it is acknowledged. Returns the node that did.
+    /// Retries a write on `nodes` until one acknowledges it, and returns that node.
     pub fn write(&mut self, nodes: &[usize], key: &str, value: &str) -> usize {
         let deadline = Instant::now() + PATIENCE;
         loop {
@@ -321,12 +321,12 @@ impl Cluster {
                     Err(error) => why = error,
                 }
             }
-            assert!(Instant::now() < deadline, "nobody takes a write: {why}");
+            assert!(Instant::now() < deadline, "no node accepted the write: {why}");
             std::thread::yield_now();
         }
     }
 
-    /// Reads a key at a node, linearizably. `Err`: the read was refused or not answered.
+    /// Performs a linearizable read on a node. Returns an error if the read is rejected or times out.
     pub fn read(&self, node: usize, key: &str) -> Result<Option<String>, String> {
         self.end_read(node, key, &self.begin_read(node))
     }
@@ -335,7 +335,7 @@ impl Cluster {
         self.network.call(node, |call| ToConsensus::ReadIndex { call, group: FIRST_DATA_GROUP })
     }
 
-    /// Waits for the read index, and reads a key there.
+    /// Waits until the read index has been received and applied, and then reads `key`.
     pub fn end_read(
         &self,
         node: usize,
@@ -350,14 +350,14 @@ impl Cluster {
             other => return Err(format!("{other:?}")),
         };
         let key = bytes::Bytes::from(key.to_owned());
-        Ok(self.disk(node).wait("the read index is applied", |content| {
+        Ok(self.disk(node).wait("the read index to be applied", |content| {
             let state = &content.groups[&FIRST_DATA_GROUP].state;
             let applied = state.meta.last_applied.is_some_and(|at| at.index >= index);
             applied.then(|| state.map.get(&key).map(|value| String::from_utf8_lossy(value).into_owned()))
         }))
     }
 
-    /// Violations that the disks show: of RAFT-2 (two entries at one position) and of DET-1.
+    /// Compares the disks and returns all violations of RAFT-2 (different entries at the same position) and DET-1.
     pub fn violations(&self) -> Vec<String> {
         let disks: Vec<_> = self.nodes.iter().map(|node| node.disk.look(|content| content.groups.clone())).collect();
         let mut found = Vec::new();
@@ -395,7 +395,7 @@ impl Cluster {
             if states.iter().all(|state| state.meta.last_applied == applied) {
                 return states[0].map.clone();
             }
-            assert!(Instant::now() < deadline, "replicas do not catch up");
+            assert!(Instant::now() < deadline, "the replicas did not catch up");
             std::thread::sleep(Duration::from_millis(5));
         }
     }

@@ -1,4 +1,4 @@
-//! Members that change while something goes wrong. Each test runs with the safety rule, and once more without it.
+//! Tests membership changes under faults. Each test runs once with its safety rule and once without it.
 
 use crate::cluster::{Cluster, DEFAULT, PATIENCE, SPARE, leads};
 use mareedb_consensusd::members::Rows;
@@ -12,13 +12,13 @@ use mareedb_ipc::world::Failpoint;
 use std::collections::BTreeMap;
 use std::time::Instant;
 
-/// A cluster whose members can change.
+/// Forms a cluster and waits until its format level allows membership changes.
 fn form(planted: Option<Failpoint>) -> Cluster {
     let cluster = Cluster::form(&DEFAULT, planted);
     for node in 0..3 {
-        cluster.disk(node).wait("the level of the release", |content| {
+        cluster.disk(node).wait("the format level to be raised", |content| {
             let rows = Rows::read(content.groups.get(&META_GROUP)?.state.map.iter());
-            let rows = rows.expect("whole rows")?;
+            let rows = rows.expect("the metadata should be valid")?;
             (rows.cluster.level > 0).then_some(())
         });
     }
@@ -28,13 +28,13 @@ fn form(planted: Option<Failpoint>) -> Cluster {
 fn ask(cluster: &Cluster, node: usize, action: MembersAction) -> MembersReply {
     let request = MembersRequest { by: String::new(), wait_ms: 2_000, action };
     let replies = cluster.network().call(node, |call| ToConsensus::Members { call, request });
-    match replies.recv_timeout(PATIENCE).expect("a reply") {
+    match replies.recv_timeout(PATIENCE).expect("the request timed out") {
         FromConsensus::Members { reply, .. } => reply,
         other => panic!("{other:?}"),
     }
 }
 
-/// Begins a change, once the node can.
+/// Starts a membership change, retrying until the leader is ready.
 fn begin(cluster: &Cluster, leader: usize, action: &MembersAction) {
     let deadline = Instant::now() + PATIENCE;
     while let Err(why) = ask(cluster, leader, action.clone()) {
@@ -54,23 +54,23 @@ fn add_spare(cluster: &mut Cluster, leader: usize) {
     begin(cluster, leader, &add);
 }
 
-/// The last membership in a log.
+/// Returns the last membership in a log.
 fn members_in(log: &BTreeMap<u64, LogEntry>) -> Membership {
     let mut newest_first = log.values().rev();
     let found = newest_first.find_map(|entry| match &entry.body {
-        EntryBody::Membership(bytes) => Some(decode(bytes).expect("a membership")),
+        EntryBody::Membership(bytes) => Some(decode(bytes).expect("the membership should decode")),
         _ => None,
     });
-    found.expect("the log begins with one")
+    found.expect("the log should start with a membership")
 }
 
-/// The members of the data group by a node's log.
+/// Returns the data group's latest membership according to a node's log.
 fn last_members(cluster: &Cluster, node: usize) -> Membership {
     let disk = cluster.disk(node);
     disk.look(|content| members_in(&content.groups[&FIRST_DATA_GROUP].log))
 }
 
-/// MEM-5: a voter is removed while another one lacks data. Without the rule those that are left cannot commit anything.
+/// MEM-5: a voter is removed while another voter is lagging. Without the rule, the remaining voters cannot commit.
 #[test]
 fn writes_go_on_while_a_removal_waits_for_a_voter_that_lacks_data() {
     for planted in [None, Some(Failpoint::VotersUnready)] {
@@ -80,7 +80,7 @@ fn writes_go_on_while_a_removal_waits_for_a_voter_that_lacks_data() {
         let name = format!("node{}", behind + 1);
         cluster.pause_storage(behind, true);
         cluster.write(&[leader], "before", "1");
-        cluster.network().wait("the lag is known", |views| {
+        cluster.network().wait("the lag to be reported", |views| {
             let mut members = views.get(&leader)?.members.iter();
             let member = members.find(|member| member.name == name)?;
             member.lag_ms.filter(|lag| *lag > 1_000).map(drop)
@@ -88,18 +88,19 @@ fn writes_go_on_while_a_removal_waits_for_a_voter_that_lacks_data() {
         remove(&cluster, leader, leaves);
         let deadline = Instant::now() + PATIENCE;
         let has_begun = || {
-            let jobs = ask(&cluster, leader, MembersAction::Jobs).expect("it coordinates");
+            let jobs = ask(&cluster, leader, MembersAction::Jobs).expect("the leader should be the coordinator");
             jobs.iter().any(|job| job.waits_for.contains(&name)) || last_members(&cluster, leader).voters[0].len() < 3
         };
         while !has_begun() {
-            assert!(Instant::now() < deadline, "the removal does not begin");
+            assert!(Instant::now() < deadline, "the removal did not start");
         }
         let written = cluster.try_write(leader, "after", "2");
         assert_eq!(written.is_ok(), planted.is_none(), "{written:?}");
     }
 }
 
-/// MEM-8: a node comes to lead that has not applied yet that another one was added. Without the rule it removes that one.
+/// MEM-8: a node becomes leader before it has applied the addition of a member. Without the rule, it removes that
+/// member.
 #[test]
 fn a_leader_with_old_rows_changes_no_members() {
     for planted in [None, Some(Failpoint::RowsOutdated)] {
@@ -110,13 +111,13 @@ fn a_leader_with_old_rows_changes_no_members() {
         add_spare(&mut cluster, old);
         let deadline = Instant::now() + PATIENCE;
         while last_members(&cluster, new).places.len() < 4 {
-            assert!(Instant::now() < deadline, "the addition does not begin");
+            assert!(Instant::now() < deadline, "the addition did not start");
             std::thread::yield_now();
         }
         while let Err(why) = cluster.transfer(old, new) {
             assert!(Instant::now() < deadline, "{why:?}");
         }
-        cluster.network().wait("it leads all groups", |views| {
+        cluster.network().wait("the new leader to lead all groups", |views| {
             let view = views.get(&new)?;
             let mut groups = view.groups.iter();
             groups.all(|group| group.leader == view.me.id).then_some(())
@@ -124,7 +125,7 @@ fn a_leader_with_old_rows_changes_no_members() {
         let coordinates = ask(&cluster, new, MembersAction::Jobs);
         assert_eq!(coordinates.is_ok(), planted.is_some(), "{coordinates:?}");
         if planted.is_some() {
-            cluster.disk(new).wait("the new node is removed", |content| {
+            cluster.disk(new).wait("the new node to be removed", |content| {
                 let log = &content.groups[&FIRST_DATA_GROUP].log;
                 (members_in(log).places.len() == 3).then_some(())
             });
@@ -152,7 +153,8 @@ fn is_campaign(frame: &Frame) -> bool {
     matches!(request, Request::Vote(_) | Request::PreVote(_) | Request::FastVote(_))
 }
 
-/// MEM-8: a node leads the data, and does not hear that another one leads the meta group by now, and has added a node. Without the rule it removes that one.
+/// MEM-8: the data group's leader does not know that another node has taken over the meta group and added a member.
+/// Without the rule, it removes that member.
 #[test]
 fn a_leader_that_is_cut_off_from_the_rows_changes_no_members() {
     for planted in [None, Some(Failpoint::RowsOutdated)] {
@@ -163,7 +165,7 @@ fn a_leader_that_is_cut_off_from_the_rows_changes_no_members() {
             cluster.network().cut(old, other);
         }
         cluster.network().cut(old, SPARE);
-        let new = cluster.network().wait("another one leads", |views| {
+        let new = cluster.network().wait("another node to lead all groups", |views| {
             let leads_all = |node: &&usize| {
                 views.get(*node).is_some_and(|view| {
                     let mut groups = view.groups.iter();
@@ -175,10 +177,10 @@ fn a_leader_that_is_cut_off_from_the_rows_changes_no_members() {
         add_spare(&mut cluster, new);
         let deadline = Instant::now() + PATIENCE;
         while last_members(&cluster, new).places.len() < 4 {
-            assert!(Instant::now() < deadline, "the addition does not begin");
+            assert!(Instant::now() < deadline, "the addition did not start");
             std::thread::yield_now();
         }
-        // From now on it gets and sends all but what concerns the rows, and the others cannot be elected.
+        // Reconnect the old leader except for meta group traffic, and prevent the other nodes from being elected.
         let there = format!("127.0.0.{}:7001", old + 1);
         cluster.network().slow(old, |_, frame| is_of_meta(frame));
         for other in others.into_iter().chain([SPARE]) {
@@ -192,15 +194,16 @@ fn a_leader_that_is_cut_off_from_the_rows_changes_no_members() {
             (members_in(log).places.len() == 4).then_some(())
         });
         cluster.kill_consensus(new);
-        cluster.network().wait("it leads the data", |views| leads(views.get(&old)?).then_some(()));
+        cluster.network().wait("the old leader to lead the data group", |views| leads(views.get(&old)?).then_some(()));
         if planted.is_some() {
-            cluster.disk(old).wait("the new node is removed", |content| {
+            cluster.disk(old).wait("the new node to be removed", |content| {
                 let log = &content.groups[&FIRST_DATA_GROUP].log;
                 (members_in(log).places.len() == 3).then_some(())
             });
             continue;
         }
-        // It takes itself for the leader of all. The second answer comes once the look of the first one has ended.
+        // The old leader believes that it leads all groups. The second response arrives only after the coordinator pass
+        // that produced the first one has finished.
         for _ in 0..2 {
             while let Err(why) = ask(&cluster, old, MembersAction::Jobs) {
                 assert!(Instant::now() < deadline, "{why:?}");

@@ -1,4 +1,5 @@
-//! A model of the gatewayds and the network between them: carries frames, makes calls, keeps the views.
+//! A model of the gateways and the network between them. It forwards frames, makes client calls and records each node's
+//! cluster view.
 
 use crate::cluster::{PATIENCE, lock};
 use mareedb_consensusd::rpc::frame::Frame;
@@ -29,16 +30,16 @@ struct State {
     calls: VecDeque<(usize, ToConsensus, u64, ReplySender<FromConsensus>)>,
     next_call: u64,
     views: BTreeMap<usize, ClusterView>,
-    /// Directions in which no frames pass.
+    /// The (sender, receiver) pairs between which frames are dropped.
     cut: BTreeSet<(usize, usize)>,
     slow: BTreeMap<usize, Slow>,
     injected: Vec<(usize, Origin, Vec<u8>)>,
 }
 
-/// Whether a frame to this address is held back.
+/// Decides whether to delay a frame, given its destination address and content.
 type Which = Box<dyn Fn(&str, &Frame) -> bool + Send>;
 
-/// Which of a node's frames are held back.
+/// A rule that delays some of a node's outgoing frames.
 struct Slow {
     which: Which,
     pass: bool,
@@ -66,7 +67,7 @@ struct Port {
     client: (Sender, Receiver, VecDeque<ToConsensus>),
     peer: PeerLane,
     bulk: PeerLane,
-    /// Frames that are held back, by lane.
+    /// Delayed frames, per channel.
     waiting: [VecDeque<PeerOut>; 2],
     open: BTreeMap<u64, ReplySender<FromConsensus>>,
 }
@@ -112,7 +113,7 @@ impl Network {
         lock(&self.shared.state).injected.push((to, sender, frame));
     }
 
-    /// [`Network::inject`] of a sender with this identity.
+    /// Like [`Network::inject`], but with an arbitrary sender identity.
     pub fn inject_of(&self, to: usize, from: NodeIdentity, frame: Vec<u8>) {
         let sender = Origin::Stranger(Box::new(from));
         lock(&self.shared.state).injected.push((to, sender, frame));
@@ -122,33 +123,33 @@ impl Network {
         lock(&self.shared.state).cut.extend([(a, b), (b, a)]);
     }
 
-    /// Holds back the frames of a node for which `which` holds, by address and content, until they are let pass or the network heals. The other
-    /// frames overtake them.
+    /// Delays a node's outgoing frames that match `filter`, until they are released or the network heals. Other frames
+    /// overtake them.
     pub fn slow(&self, from: usize, which: impl Fn(&str, &Frame) -> bool + Send + 'static) {
         let slow = Slow { which: Box::new(which), pass: false };
         lock(&self.shared.state).slow.insert(from, slow);
     }
 
-    /// Lets one of these frames pass: the first one, or the next that comes.
+    /// Releases the oldest delayed frame of a node, or the next one if none is queued.
     pub fn let_one_pass(&self, from: usize) {
         if let Some(slow) = lock(&self.shared.state).slow.get_mut(&from) {
             slow.pass = true;
         }
     }
 
-    /// Ends all cuts. What is slow stays so.
+    /// Restores all cut connections. Delays stay in effect.
     pub fn end_cuts(&self) {
         lock(&self.shared.state).cut.clear();
     }
 
-    /// Ends all cuts, and lets all frames pass.
+    /// Restores all cut connections and releases all delayed frames.
     pub fn heal(&self) {
         let mut state = lock(&self.shared.state);
         state.cut.clear();
         state.slow.clear();
     }
 
-    /// Waits until the views show something.
+    /// Waits until `check` returns a value for the nodes' views. Panics on timeout.
     pub fn wait<T>(&self, what: &str, mut look: impl FnMut(&BTreeMap<usize, ClusterView>) -> Option<T>) -> T {
         let deadline = Instant::now() + PATIENCE;
         let mut state = lock(&self.shared.state);
@@ -156,8 +157,8 @@ impl Network {
             if let Some(found) = look(&state.views) {
                 return found;
             }
-            assert!(Instant::now() < deadline, "{what}: never; {:#?}", state.views);
-            state = self.shared.changed.wait_timeout(state, Duration::from_millis(100)).expect("no poison").0;
+            assert!(Instant::now() < deadline, "timed out waiting for {what}: {:#?}", state.views);
+            state = self.shared.changed.wait_timeout(state, Duration::from_millis(100)).expect("the mutex should not be poisoned").0;
         }
     }
 }
@@ -166,7 +167,7 @@ impl Drop for Network {
     fn drop(&mut self) {
         self.end.store(true, Ordering::SeqCst);
         if let Some(thread) = self.thread.take() {
-            thread.join().expect("the network does not panic");
+            thread.join().expect("the network thread panicked");
         }
     }
 }
@@ -194,7 +195,7 @@ fn port((addr, mut inheritance): (String, Inheritance)) -> Port {
 
 fn flush<T: Serialize>(lane: &mut (Sender, Receiver, VecDeque<T>)) {
     while let Some(message) = lane.2.front() {
-        if lane.0.try_send(message).expect("a sound ring").is_none() {
+        if lane.0.try_send(message).expect("the ring should be intact").is_none() {
             break;
         }
         lane.2.pop_front();
@@ -212,7 +213,7 @@ fn turn(ports: &mut [Port], shared: &Shared) {
         for (to, from, frame) in state.injected.drain(..) {
             let from = match from {
                 Origin::Node(from) => {
-                    let me = ports[from].me.clone().expect("it has said who it is");
+                    let me = ports[from].me.clone().expect("the sender should have reported its identity");
                     hello(&ports[from], &me)
                 }
                 Origin::Stranger(who) => hello(&ports[to], &who),
@@ -237,7 +238,7 @@ fn turn(ports: &mut [Port], shared: &Shared) {
         flush(&mut port.peer);
         flush(&mut port.bulk);
         for receiver in [&mut port.client.1, &mut port.peer.1, &mut port.bulk.1] {
-            quiet &= receiver.arm().expect("a sound ring");
+            quiet &= receiver.arm().expect("the ring should be intact");
         }
     }
     if quiet {
@@ -251,10 +252,10 @@ fn turn(ports: &mut [Port], shared: &Shared) {
 }
 
 fn take_client(node: usize, port: &mut Port, shared: &Shared) {
-    while let Some((message, end)) = port.client.1.try_recv::<FromConsensus>().expect("a sound ring") {
+    while let Some((message, end)) = port.client.1.try_recv::<FromConsensus>().expect("the ring should be intact") {
         port.client.1.release(end);
         let call = match &message {
-            // A restarted consensusd has to be told of all connections again.
+            // A restarted consensusd must be notified of all connections again.
             FromConsensus::Hello { .. } => {
                 port.up.clear();
                 continue;
@@ -282,7 +283,7 @@ fn take_client(node: usize, port: &mut Port, shared: &Shared) {
             | FromConsensus::Members { call, .. } => *call,
         };
         if let Some(reply) = port.open.remove(&call) {
-            // The test may have given up.
+            // The test may have dropped the receiver.
             let _ = reply.send(message);
         }
     }
@@ -312,7 +313,7 @@ fn connect(ports: &mut [Port], from: usize, cut: &BTreeSet<(usize, usize)>) {
     }
 }
 
-/// The next frame of a node on this lane that may pass.
+/// Returns a node's next outgoing frame on a channel, skipping those that are delayed.
 fn next_sent(port: &mut Port, from: usize, way: Way, shared: &Shared) -> Option<PeerOut> {
     let mut state = lock(&shared.state);
     let mut slow = state.slow.get_mut(&from);
@@ -325,7 +326,7 @@ fn next_sent(port: &mut Port, from: usize, way: Way, shared: &Shared) -> Option<
     }
     loop {
         let lane = port.lane(way);
-        let (message, end) = lane.1.try_recv::<PeerOut>().expect("a sound ring")?;
+        let (message, end) = lane.1.try_recv::<PeerOut>().expect("the ring should be intact")?;
         lane.1.release(end);
         let PeerOut::Frame { addr, frame } = &message;
         let frame = decode::<Frame>(frame);

@@ -1,4 +1,5 @@
-//! The planner and its steps against a model of a cluster that is larger than any machine bears: its partitions are numbers.
+//! Tests the partition planner and its steps against a model. Partitions have a size but no data, so the cluster can be
+//! larger than any test machine could run.
 
 use mareedb_consensusd::members::testing::{heard, rows_of};
 use mareedb_consensusd::members::{AllSeen, NodeState, PartitionRow, Role, Rows, Seen};
@@ -13,15 +14,15 @@ use mareedb_ipc::wire::{GroupId, LogPosition, NodeId, ReplicaId};
 use std::collections::{BTreeMap, BTreeSet};
 
 const HEAL_AFTER_MS: u64 = 600_000;
-/// Time of one turn of the model.
+/// The simulated duration of one turn.
 const TURN_MS: u64 = 60_000;
 
 struct World {
     rows: Rows,
     seen: AllSeen,
-    /// Each partition's leader, and its group as it is.
+    /// The leader and the current state of each partition.
     groups: BTreeMap<GroupId, (NodeId, Report)>,
-    /// Copies that were begun, and their bytes.
+    /// The number of replica transfers started, and their total size in bytes.
     copies: (usize, u64),
     random: u64,
 }
@@ -31,7 +32,7 @@ fn well() -> Seen {
 }
 
 impl World {
-    /// So many nodes, of which the first three have all partitions.
+    /// Creates a cluster in which the first three nodes hold all partitions.
     fn new(seed: u64, nodes: usize, partitions: u32, bytes: u64) -> World {
         let mut rows = rows_of(nodes);
         (rows.placement.spread, rows.cluster.next_group) = (Some(3), partitions + 1);
@@ -65,7 +66,7 @@ impl World {
         world
     }
 
-    /// A number below this one.
+    /// Returns a pseudo-random number less than `bound`.
     fn draw(&mut self, below: u64) -> u64 {
         self.random = self.random.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
         (self.random >> 16) % below
@@ -84,7 +85,7 @@ impl World {
         self.seen.insert(NodeId(node), Seen::default());
     }
 
-    /// Elections, hand-overs, and some progress of the copies. Returns whether anything was to do.
+    /// Simulates elections, leadership transfers and replica catch-up. Returns whether there was any work.
     fn work(&mut self) -> bool {
         let mut is_busy = false;
         for seen in self.seen.values_mut().filter(|seen| !seen.is_heard()) {
@@ -117,12 +118,12 @@ impl World {
         is_busy
     }
 
-    /// Lets the groups work, and then the coordinator. Returns whether anything was to do.
+    /// Runs the groups and then the coordinator. Returns whether there was any work.
     fn turn(&mut self) -> bool {
         self.work() | self.coordinate()
     }
 
-    /// One look of the coordinator, with the rules that hold at each. Returns whether anything was to do.
+    /// Runs one coordinator pass and checks the invariants. Returns whether there was any work.
     fn coordinate(&mut self) -> bool {
         let mut is_busy = false;
         let voters: BTreeSet<NodeId> = (1..=3).map(NodeId).collect();
@@ -154,12 +155,12 @@ impl World {
             let replicas: Vec<_> = to.places.iter().map(|(id, place)| member((*id, place.node))).collect();
             assert!(
                 replicas.iter().all(|it| row.replicas.iter().any(|own| own.id == it.id)),
-                "PART-5: {group} has a replica that its node drops"
+                "PART-5: {group} has a replica that is missing from its metadata record"
             );
             assert_eq!(
                 replicas.iter().map(|it| it.node).collect::<BTreeSet<_>>().len(),
                 replicas.len(),
-                "two replicas on a node"
+                "two replicas are on the same node"
             );
             let new = replicas.iter().filter(|it| before.replica(it.id).is_none()).count();
             self.copies = (self.copies.0 + new, self.copies.1 + new as u64 * before.bytes);
@@ -174,13 +175,13 @@ impl World {
         is_busy
     }
 
-    /// Turns until nothing is to do. Returns the copies on the way, and their bytes.
+    /// Runs until no work is left. Returns the number and total size of the replica transfers since the last call.
     fn rest(&mut self) -> (usize, u64) {
-        assert!((0..100_000).any(|_| !self.turn()), "it does not come to rest");
+        assert!((0..100_000).any(|_| !self.turn()), "the planner did not converge");
         std::mem::take(&mut self.copies)
     }
 
-    /// The bytes of each node that has any.
+    /// Returns the bytes stored on each node that has a replica.
     fn loads(&self) -> BTreeMap<NodeId, u64> {
         let mut loads = BTreeMap::new();
         for (_, report) in self.groups.values() {
@@ -189,7 +190,8 @@ impl World {
         loads
     }
 
-    /// Checks that each partition has three sound voters, and that so many nodes hold and lead about the same.
+    /// Checks that each partition has three healthy voters, and that data and leaders are balanced across `nodes`
+    /// nodes.
     fn check_even(&self, nodes: usize, slack_percent: u64) {
         for (group, (leader, report)) in &self.groups {
             let row = &self.rows.partitions[group];
@@ -226,24 +228,24 @@ fn twenty_nodes_with_ten_terabytes_come_to_rest_and_move_no_more_than_they_must(
     let all: u64 = world.loads().values().sum();
     let (_, spread) = world.rest();
     world.check_even(19, 10);
-    assert!(spread <= all / 19 * 16 * 105 / 100, "{spread} of {all}");
+    assert!(spread <= all / 19 * 16 * 105 / 100, "moved {spread} of {all} bytes");
 
     member(&mut world, NodeState::Member);
     let (_, added) = world.rest();
     world.check_even(20, 10);
-    assert!(added <= world.loads()[&NodeId(20)] * 110 / 100, "only the new node gets copies: {added}");
+    assert!(added <= world.loads()[&NodeId(20)] * 110 / 100, "only the new node should receive replicas, but {added} bytes were moved");
 
     let lost = world.rows.replicas_on(NodeId(7));
     world.kill(7);
     let (healed, _) = world.rest();
     world.check_even(19, 10);
-    assert!((lost..=lost * 110 / 100).contains(&healed), "{healed} copies for {lost}");
+    assert!((lost..=lost * 110 / 100).contains(&healed), "{healed} transfers for {lost} lost replicas");
 
     let held = world.rows.replicas_on(NodeId(20));
     member(&mut world, NodeState::Leaving);
     let (removed, _) = world.rest();
     world.check_even(18, 10);
-    assert!((held..=held * 110 / 100).contains(&removed), "{removed} copies for {held}");
+    assert!((held..=held * 110 / 100).contains(&removed), "{removed} transfers for {held} removed replicas");
 }
 
 #[test]
@@ -255,7 +257,7 @@ fn nothing_is_moved_because_of_an_election_or_a_sweep() {
         world.kill(node);
         world.coordinate();
         world.seen.insert(NodeId(node), well());
-        assert_eq!(world.rest().0, 0, "an election, seed {seed}");
+        assert_eq!(world.rest().0, 0, "seed {seed}: an election moved replicas");
 
         let swept = world.groups[&GroupId(1)].clone();
         world
@@ -263,7 +265,7 @@ fn nothing_is_moved_because_of_an_election_or_a_sweep() {
             .insert(GroupId(1), (swept.0, Report { is_sweeping: true, bytes: 4 * swept.1.bytes, ..swept.1.clone() }));
         world.coordinate();
         world.groups.insert(GroupId(1), swept);
-        assert_eq!(world.rest().0, 0, "a sweep, seed {seed}");
+        assert_eq!(world.rest().0, 0, "seed {seed}: a sweep moved replicas");
     }
 }
 
@@ -271,7 +273,7 @@ fn nothing_is_moved_because_of_an_election_or_a_sweep() {
 fn balancing_leaves_the_replica_of_a_pinned_leader_in_place() {
     let mut world = World::new(1, 5, 10, 1_000_000_000);
     world.rows.partitions.values_mut().for_each(|row| (row.leader, row.is_leader_pinned) = (Some(NodeId(3)), true));
-    assert!(world.rest().0 > 0, "the other replicas move");
+    assert!(world.rest().0 > 0, "the other replicas should move");
     assert!(world.groups.values().all(|(leader, _)| *leader == NodeId(3)));
 }
 
@@ -319,7 +321,7 @@ fn what_an_operator_has_moved_stays_until_its_node_is_lost() {
     world.rest();
     let group = *world.rows.partitions.iter().find(|(_, row)| row.on(NodeId(1)).is_none()).unwrap().0;
     let action = PartitionAction::Move { group, from: "node2".into(), to: "node1".into() };
-    let Ok(Answer::Write(rows)) = world.ask(action.clone()) else { panic!("it is refused") };
+    let Ok(Answer::Write(rows)) = world.ask(action.clone()) else { panic!("the move should be accepted") };
     world.rows = rows;
     world.rest();
     assert_eq!(world.rows.partitions[&group].role(NodeId(2)), None);
@@ -328,7 +330,7 @@ fn what_an_operator_has_moved_stays_until_its_node_is_lost() {
     world.rest();
     assert_eq!(world.rows.partitions[&group].role(NodeId(2)), Some(Role::Voter));
     world.rows.placement.spread = None;
-    assert!(world.ask(action).unwrap_err().contains("nowhere to move"));
+    assert!(world.ask(action).unwrap_err().contains("cannot move the replica: every node already has"));
 }
 
 #[test]
@@ -344,10 +346,10 @@ fn a_split_waits_until_a_majority_can_cut_the_child() {
 fn a_pending_row_goes_only_when_its_own_split_was_refused() {
     let mut world = World::new(1, 3, 1, 0);
     let split = PartitionAction::Split { at: "m".into() };
-    let Ok(Answer::Write(rows)) = world.ask(split.clone()) else { panic!("it is refused") };
+    let Ok(Answer::Write(rows)) = world.ask(split.clone()) else { panic!("the split should be accepted") };
     world.rows = rows;
     assert!(matches!(world.ask(split), Ok(Answer::Wait(_))));
-    // PART-3: without a leader of its own it stays pending, whatever the parent has done.
+    // PART-3: the child stays pending until it has its own leader, even if the parent has completed the split.
     for (last, is_kept) in [
         ((GroupId(1), Some(SplitRefusal::OnExpiry)), true),
         ((GroupId(2), None), true),

@@ -1,5 +1,6 @@
-//! Faults that only a safety rule prevents: a lost log tail, lease reads, and others. Each test runs with the rule, and once more with a failpoint
-//! that leaves the rule out, to show that the test would notice.
+//! Tests failures that only a safety rule prevents, such as divergence after a lost log tail, and stale lease reads.
+//! Each scenario runs once with the rule and once with a failpoint that disables it, to show that the test detects the
+//! failure.
 
 use crate::cluster::{Cluster, DEFAULT, PATIENCE, Timing, data};
 use mareedb_consensusd::rpc::frame::{Frame, Response};
@@ -9,7 +10,7 @@ use mareedb_ipc::wire::lasting::command::LEVEL;
 use mareedb_ipc::world::Failpoint;
 use std::time::{Duration, Instant};
 
-/// The index of the last entry on a node's disk.
+/// Returns the index of the data group's last entry on a node's disk.
 fn last_of(cluster: &Cluster, node: usize) -> u64 {
     cluster.disk(node).look(|content| {
         let log = &content.groups[&FIRST_DATA_GROUP].log;
@@ -17,14 +18,15 @@ fn last_of(cluster: &Cluster, node: usize) -> u64 {
     })
 }
 
-/// Waits for the entry by which a new cluster raises its level: later it would pass for a test's write.
+/// Waits for the entry that raises a new cluster's format level, so that it cannot be mistaken for a test's write.
 fn await_level(cluster: &Cluster) {
     cluster
         .disk(0)
-        .wait("the level is raised", |content| (content.groups[&FIRST_DATA_GROUP].state.level == LEVEL).then_some(()));
+        .wait("the format level to be raised", |content| (content.groups[&FIRST_DATA_GROUP].state.level == LEVEL).then_some(()));
 }
 
-/// Kills a leader with an entry that its followers have and its own disk lacks. Returns the leader and its term.
+/// Kills and restarts the leader after it has replicated an entry that is not on its own disk. Returns the leader and
+/// its term.
 fn lose_an_entry(cluster: &mut Cluster, replace_link: bool) -> (usize, u64) {
     await_level(cluster);
     let leader = cluster.leader();
@@ -34,14 +36,14 @@ fn lose_an_entry(cluster: &mut Cluster, replace_link: bool) -> (usize, u64) {
     let before = last_of(cluster, leader);
     cluster.begin_write(leader, "unflushed", "x");
     for follower in (0..3).filter(|node| *node != leader) {
-        cluster.disk(follower).wait("the entry is replicated", |content| {
+        cluster.disk(follower).wait("the entry to be replicated", |content| {
             let log = &content.groups[&FIRST_DATA_GROUP].log;
             log.last_key_value().filter(|(index, _)| **index > before).map(drop)
         });
     }
     cluster.kill_consensus(leader);
     cluster.kill_storage(leader);
-    assert_eq!(last_of(cluster, leader), before, "its own disk lacks the entry");
+    assert_eq!(last_of(cluster, leader), before, "the entry should not be on the leader's disk");
     if replace_link {
         cluster.renew_links(leader);
     }
@@ -50,7 +52,7 @@ fn lose_an_entry(cluster: &mut Cluster, replace_link: bool) -> (usize, u64) {
     (leader, term)
 }
 
-/// Lost log tail: a leader whose ring was replaced is not restored, and nothing is lost (RAFT-2, RAFT-3).
+/// RAFT-2, RAFT-3: a leader whose ring was replaced does not resume leadership, and no entry is lost.
 #[test]
 fn a_leader_with_a_lost_log_tail_does_not_go_on_without_an_election() {
     let mut cluster = Cluster::form(&DEFAULT, None);
@@ -58,11 +60,11 @@ fn a_leader_with_a_lost_log_tail_does_not_go_on_without_an_election() {
     cluster.write(&[leader, (leader + 1) % 3, (leader + 2) % 3], "after", "2");
     let map = cluster.settle(&[0, 1, 2]);
     assert_eq!(map.get("unflushed".as_bytes()).map(|v| &v[..]), Some(&b"x"[..]));
-    assert!(cluster.term(leader) > term, "it went on without an election");
+    assert!(cluster.term(leader) > term, "the leader resumed without an election");
     assert_eq!(cluster.violations(), Vec::<String>::new());
 }
 
-/// The test above without the rule: the replicas diverge, and that is found.
+/// If a leader resumes despite a lost log tail, the replicas diverge and the checker detects it.
 #[test]
 fn a_leader_that_is_restored_with_a_lost_log_tail_diverges() {
     let planted = Some(Failpoint::RestoreAlways);
@@ -70,7 +72,7 @@ fn a_leader_that_is_restored_with_a_lost_log_tail_diverges() {
     for _ in 0..4 {
         let mut cluster = Cluster::form(&DEFAULT, planted);
         let (leader, _) = lose_an_entry(&mut cluster, true);
-        // The write may fail: raft may notice that its log contradicts itself.
+        // The write may fail, because Raft may detect that its log is inconsistent.
         while cluster.try_write(leader, "after", "2").is_err_and(|why| why.contains("NotReady")) {
             std::thread::yield_now();
         }
@@ -79,10 +81,11 @@ fn a_leader_that_is_restored_with_a_lost_log_tail_diverges() {
             break;
         }
     }
-    assert!(!found.is_empty(), "the lost log tail is not noticed: does another rule prevent it, too?");
+    assert!(!found.is_empty(), "no divergence was detected: does another rule also prevent it?");
 }
 
-/// RAFT-6: a ring that survives has all replicated entries that the disk lacks, so that the leader goes on in its term.
+/// RAFT-6: a surviving ring holds all replicated entries that are missing from the disk, so the leader resumes in the
+/// same term.
 #[test]
 fn a_leader_whose_ring_survives_goes_on_in_its_term() {
     let mut cluster = Cluster::form(&DEFAULT, None);
@@ -90,7 +93,7 @@ fn a_leader_whose_ring_survives_goes_on_in_its_term() {
     assert_eq!(cluster.write(&[leader], "after", "2"), leader);
     assert_eq!(cluster.term(leader), term);
     assert_eq!(cluster.read(leader, "unflushed").unwrap().as_deref(), Some("x"));
-    // consensusd alone, storage alone.
+    // Restart only consensusd, and then only storaged.
     cluster.kill_consensus(leader);
     cluster.start_consensus(leader);
     assert_eq!(cluster.write(&[leader], "again", "3"), leader);
@@ -109,16 +112,16 @@ fn a_leader_whose_ring_survives_goes_on_in_its_term() {
 /// Leases much longer than election timeouts, so that another leader can be elected during the old one's lease.
 const LONG_LEASE: Timing = Timing { heartbeat_ms: 50, min_ms: 200, max_ms: 1500 };
 
-/// Lets a voter forget the lease by a restart, and elect another leader while the old one is cut off. Returns what the old leader answers to a read
-/// that begins after the new one has acknowledged a write.
+/// Isolates the leader and restarts a voter, which forgets the lease and helps to elect a new leader. Returns the old
+/// leader's response to a read that starts after the new leader has acknowledged a write.
 fn read_at_a_deposed_leader(cluster: &mut Cluster, round: u32) -> Result<Option<String>, String> {
     let old = cluster.leader();
     let (forgetful, rival) = ((old + 1) % 3, (old + 2) % 3);
     cluster.write(&[old], "key", &format!("old {round}"));
     cluster.settle(&[0, 1, 2]);
-    // The rival campaigns without success, since the other voter keeps to the leader's lease.
+    // The rival campaigns unsuccessfully, because the other voter honours the leader's lease.
     cluster.network().cut(old, rival);
-    cluster.network().wait("the rival misses its leader", |views| {
+    cluster.network().wait("the rival to lose its leader", |views| {
         let group = data(views.get(&rival)?)?;
         group.leader.is_none().then_some(())
     });
@@ -135,16 +138,16 @@ fn read_at_a_deposed_leader(cluster: &mut Cluster, round: u32) -> Result<Option<
     answer
 }
 
-/// Lease reads: no read rests on a lease (LIN-1, RAFT-4).
+/// LIN-1, RAFT-4: reads never rely on the leader lease.
 #[test]
 fn a_deposed_leader_answers_no_read() {
     let mut cluster = Cluster::form(&LONG_LEASE, None);
     let answer = read_at_a_deposed_leader(&mut cluster, 0);
-    assert!(answer.is_err(), "a stale read: {answer:?}");
+    assert!(answer.is_err(), "the deposed leader served a read: {answer:?}");
     assert_eq!(cluster.violations(), Vec::<String>::new());
 }
 
-/// The test above without the rule: a read is stale.
+/// If reads rely on the leader lease, the test detects a stale read.
 #[test]
 fn with_lease_reads_a_deposed_leader_answers_stale_reads() {
     let planted = Some(Failpoint::LeaseReads);
@@ -158,10 +161,11 @@ fn with_lease_reads_a_deposed_leader_answers_stale_reads() {
             return;
         }
     }
-    panic!("no lease read is stale: {answers:?}");
+    panic!("no lease read was stale: {answers:?}");
 }
 
-/// The last entry that a follower acknowledges with this frame on a stream.
+/// Returns the last index that a follower acknowledges in `frame`, if it is a response on the data group's append
+/// stream.
 fn acknowledges(frame: &Frame) -> Option<u64> {
     match frame {
         Frame::Response { route, response: Response::Numbered { result, .. }, .. }
@@ -173,17 +177,19 @@ fn acknowledges(frame: &Frame) -> Option<u64> {
     }
 }
 
-/// An election takes up to twice the longest timeout, and a leader ends a silent stream after four times the shortest: a second is left between.
+/// An election takes up to twice the maximum timeout, and a leader closes a silent stream after four times the minimum.
+/// These settings leave a margin of one second.
 const ROOMY: Timing = Timing { heartbeat_ms: 100, min_ms: 1000, max_ms: 1500 };
 
-/// Two followers have responded to an append of a leader, and their responses are on their way while it is deposed. They arrive after a read has begun
-/// at the old leader. Returns what that read shows.
+/// Deposes the leader while both followers' responses to an append are in flight. The responses arrive after a read has
+/// started on the old leader. Returns the result of that read.
 fn read_while_old_responses_arrive(planted: Option<Failpoint>) -> Result<Option<String>, String> {
     let attempt = |_| try_old_responses(&mut Cluster::form(&ROOMY, planted));
-    (0..8).find_map(attempt).expect("an election that is in time")
+    (0..8).find_map(attempt).expect("no election finished in time")
 }
 
-/// `None`: votes were split, and the election has taken so long that the old leader may have ended its streams, and with them the responses.
+/// Makes one attempt at the scenario. Returns `None` if a split vote delayed the election so much that the old leader
+/// may have closed its streams and discarded the responses.
 fn try_old_responses(cluster: &mut Cluster) -> Option<Result<Option<String>, String>> {
     let in_time = Duration::from_millis(4 * ROOMY.min_ms - 4 * ROOMY.heartbeat_ms);
     await_level(cluster);
@@ -206,9 +212,9 @@ fn try_old_responses(cluster: &mut Cluster) -> Option<Result<Option<String>, Str
     let began = Instant::now();
     cluster.begin_write(old, "other", "1");
     for _ in others {
-        responses.recv_timeout(PATIENCE).expect("a response");
+        responses.recv_timeout(PATIENCE).expect("the follower did not respond");
     }
-    // Nothing else passes between the old leader and the others.
+    // Delay all other traffic between the old leader and the other nodes.
     for other in others {
         let there = there.clone();
         cluster.network().slow(other, move |to, _| to == there);
@@ -219,9 +225,10 @@ fn try_old_responses(cluster: &mut Cluster) -> Option<Result<Option<String>, Str
         return None;
     }
     let read = cluster.begin_read(old);
-    // The first response commits the entry, the second one counts for the append by which raft announces that.
+    // The first response commits the entry. The second is counted towards the append with which Raft announces the
+    // commit.
     cluster.network().let_one_pass(others[0]);
-    cluster.disk(old).wait("the entry is committed", |content| {
+    cluster.disk(old).wait("the entry to be committed", |content| {
         let state = &content.groups[&FIRST_DATA_GROUP].state;
         state.map.contains_key("other".as_bytes()).then_some(())
     });
@@ -229,14 +236,14 @@ fn try_old_responses(cluster: &mut Cluster) -> Option<Result<Option<String>, Str
     Some(cluster.end_read(old, "key", &read))
 }
 
-/// LIN-1, RAFT-4: responses to appends from before a read do not confirm that the leader still leads.
+/// LIN-1, RAFT-4: responses to appends that predate a read do not confirm leadership for that read.
 #[test]
 fn old_responses_confirm_no_read() {
     let answer = read_while_old_responses_arrive(None);
-    assert!(answer.is_err(), "a stale read: {answer:?}");
+    assert!(answer.is_err(), "the deposed leader served a read: {answer:?}");
 }
 
-/// The test above without the rule: a read that rests on the raft library's read index alone is stale.
+/// If reads rely only on the Raft library's read index, the test detects a stale read.
 #[test]
 fn with_the_librarys_read_index_old_responses_confirm_a_read() {
     let mut answers = Vec::new();
@@ -247,10 +254,11 @@ fn with_the_librarys_read_index_old_responses_confirm_a_read() {
         }
         answers.push(answer);
     }
-    panic!("no read is stale: {answers:?}");
+    panic!("no read was stale: {answers:?}");
 }
 
-/// Holds back all frames to the leader, which has a write to replicate. Returns another node that comes to lead within this time.
+/// Delays all frames to the leader while it has a write to replicate. Returns the new leader, if one is elected within
+/// `timeout`.
 fn cut_off_responses(cluster: &mut Cluster, patience: Duration) -> Option<usize> {
     let old = cluster.leader_of_all();
     let others = [(old + 1) % 3, (old + 2) % 3];
@@ -277,13 +285,13 @@ fn cut_off_responses(cluster: &mut Cluster, patience: Duration) -> Option<usize>
 fn a_leader_without_responses_of_a_majority_is_replaced() {
     let mut cluster = Cluster::form(&DEFAULT, None);
     let new = cut_off_responses(&mut cluster, PATIENCE);
-    assert!(new.is_some(), "nobody else is elected");
+    assert!(new.is_some(), "no new leader was elected");
     cluster.network().heal();
     cluster.settle(&[0, 1, 2]);
     assert_eq!(cluster.violations(), Vec::<String>::new());
 }
 
-/// The test above without the rule: a leader that goes on with heartbeats keeps its followers from electing another one.
+/// If a leader keeps sending heartbeats without responses from a majority, its followers never elect a new leader.
 #[test]
 fn a_leader_that_renews_its_lease_without_a_majority_stays() {
     let mut cluster = Cluster::form(&DEFAULT, Some(Failpoint::LeadsUnheard));

@@ -1,5 +1,5 @@
-//! Scenarios that a cluster must survive: lost nodes, slow disks, failed transfers, strangers. Those that only a safety rule prevents from harm are in
-//! `safety_rules`.
+//! Scenarios that a cluster must survive: lost nodes, slow disks, failed leadership transfers and frames from
+//! non-members. Scenarios that depend on a single safety rule are in `safety_rules`.
 
 use crate::cluster::{Cluster, DEFAULT, PATIENCE, Timing, data};
 use mareedb_consensusd::bootstrap::ACCEPTED;
@@ -13,24 +13,25 @@ use mareedb_ipc::wire::{FIRST_DATA_GROUP, META_GROUP};
 use std::collections::BTreeMap;
 use std::time::Instant;
 
-/// FORM-3: the node that proposed the cluster is lost while it forms; the others serve, and it comes back.
+/// FORM-3: the proposer fails while the cluster is forming. The other nodes serve requests, and the proposer rejoins
+/// later.
 #[test]
 fn a_cluster_serves_without_the_node_that_proposed_it() {
     let mut cluster = Cluster::begin(&DEFAULT, None, |_| {}, [1 << 20; 3]);
-    cluster.disk(1).wait("it has accepted", |content| content.records.get(ACCEPTED).map(drop));
-    // The one with the smallest name proposes.
+    cluster.disk(1).wait("node2 to accept the proposal", |content| content.records.get(ACCEPTED).map(drop));
+    // The proposer is the node with the smallest name.
     cluster.kill_consensus(0);
     cluster.kill_storage(0);
     cluster.write(&[1, 2], "without it", "1");
     cluster.start_storage(0);
     cluster.start_consensus(0);
-    cluster.disk(0).wait("it is a member", |content| content.groups.get(&FIRST_DATA_GROUP).map(drop));
+    cluster.disk(0).wait("the proposer to rejoin", |content| content.groups.get(&FIRST_DATA_GROUP).map(drop));
     cluster.write(&[0, 1, 2], "with it", "2");
     assert_eq!(cluster.settle(&[0, 1, 2]).len(), 2);
     assert_eq!(cluster.violations(), Vec::<String>::new());
 }
 
-/// A follower that was away until its next entry was purged gets a snapshot, over the bulk lane, in parts.
+/// A follower whose next entry was purged while it was offline receives a snapshot in chunks on the bulk channel.
 #[test]
 fn a_follower_that_was_away_gets_a_snapshot() {
     let mut cluster = Cluster::form_with(&DEFAULT, None, |config| {
@@ -48,7 +49,7 @@ fn a_follower_that_was_away_gets_a_snapshot() {
     for round in 0..40 {
         cluster.write(&[leader], &format!("key {}", round % 7), &value);
     }
-    cluster.disk(leader).wait("the log is bounded", |content| {
+    cluster.disk(leader).wait("the log to be purged", |content| {
         let purged = content.groups[&FIRST_DATA_GROUP].purged;
         purged.filter(|at| at.index > seen + 1)
     });
@@ -57,13 +58,14 @@ fn a_follower_that_was_away_gets_a_snapshot() {
     let map = cluster.settle(&[0, 1, 2]);
     assert_eq!(map.len(), 7);
     assert!(cluster.disk(away).look(|content| content.installed) > 0);
-    // It goes on from there.
+    // Replication continues after the snapshot.
     cluster.write(&[leader], "last", "1");
     cluster.settle(&[0, 1, 2]);
     assert_eq!(cluster.violations(), Vec::<String>::new());
 }
 
-/// LIVE-4: entries that are written while a follower gets a snapshot stay in the log for it, however little of the log is to be kept.
+/// LIVE-4: entries written while a follower receives a snapshot stay in the log, however low the configured retention
+/// is.
 #[test]
 fn a_follower_catches_up_by_a_snapshot_while_others_write() {
     let mut cluster = Cluster::form_with(&DEFAULT, None, |config| {
@@ -88,11 +90,12 @@ fn a_follower_catches_up_by_a_snapshot_while_others_write() {
         }
     };
     write(&mut cluster, 150);
-    cluster.disk(leader).wait("the log is bounded", |content| {
+    cluster.disk(leader).wait("the log to be purged", |content| {
         let purged = content.groups[&FIRST_DATA_GROUP].purged;
         purged.filter(|at| at.index > seen + 1)
     });
-    // Between two of its 50 parts more is written than a part has, and in all several times as much as the log is to keep.
+    // The snapshot has 50 chunks. The writes between two chunks exceed the chunk size, and their total is several times
+    // the log retention.
     cluster.network().slow(leader, |_, frame| {
         let Frame::Request { request, .. } = frame else {
             return false;
@@ -108,7 +111,7 @@ fn a_follower_catches_up_by_a_snapshot_while_others_write() {
         if applied(&cluster, away) + 10 >= applied(&cluster, leader) {
             break;
         }
-        assert!(began.elapsed() < PATIENCE, "it does not catch up");
+        assert!(began.elapsed() < PATIENCE, "the follower did not catch up");
     }
     let installed = cluster.disk(away).look(|content| content.installed);
     assert!((1..=2).contains(&installed), "{installed} snapshots");
@@ -117,11 +120,12 @@ fn a_follower_catches_up_by_a_snapshot_while_others_write() {
     assert_eq!(cluster.violations(), Vec::<String>::new());
 }
 
-/// The log waits up to a bound for a follower that acknowledges more slowly than others write. Then it is purged, and the follower may get a snapshot.
+/// The log is retained up to a limit for a follower that cannot keep up with the writes. Beyond that limit it is
+/// purged, and the follower may need a snapshot.
 #[test]
 fn a_slow_follower_does_not_keep_the_log_from_being_purged() {
     let mut cluster = Cluster::form_with(&DEFAULT, None, |config| {
-        // The log waits for members up to 2 MiB.
+        // With this setting, up to 2 MiB of log is retained for lagging members.
         config.storage.log_retain_bytes = 64 << 10;
     });
     let leader = cluster.leader();
@@ -145,14 +149,14 @@ fn a_slow_follower_does_not_keep_the_log_from_being_purged() {
         route.group == FIRST_DATA_GROUP && matches!(response, Response::Numbered { .. })
     });
     let began = Instant::now();
-    // Each response lets one more request be sent, with the entries since the one before it. So the follower stays behind by as many requests as may
-    // be unanswered.
+    // Each response allows one more request, which carries the entries written since the previous one. The follower
+    // therefore lags by the maximum number of in-flight requests.
     while purged(&cluster) <= began_at {
         for key in 0..8 {
             cluster.write(&[leader], &format!("key {key}"), &value);
         }
         cluster.network().let_one_pass(slow);
-        assert!(began.elapsed() < PATIENCE, "the log waits for it");
+        assert!(began.elapsed() < PATIENCE, "the slow follower prevents the purge");
     }
     cluster.network().heal();
     assert_eq!(cluster.settle(&[0, 1, 2]).len(), 8);
@@ -171,7 +175,7 @@ fn leadership_moves_on_request() {
     assert_eq!(cluster.settle(&[0, 1, 2]).len(), 2);
 }
 
-/// Each of many proposals of one wake-up gets its own outcome, although storaged returns few at a time.
+/// Every proposal in a large batch gets its own outcome, although storaged returns only a few outcomes at a time.
 #[test]
 fn many_proposals_get_one_outcome_each() {
     let mut cluster = Cluster::form(&DEFAULT, None);
@@ -181,7 +185,7 @@ fn many_proposals_get_one_outcome_each() {
     for answers in open {
         match answers.recv_timeout(PATIENCE).unwrap() {
             FromConsensus::Proposed { result: Ok(outcome), .. } => {
-                assert!(revisions.insert(outcome), "two writes of one revision");
+                assert!(revisions.insert(outcome), "two writes have the same revision");
             }
             other => panic!("{other:?}"),
         }
@@ -189,7 +193,7 @@ fn many_proposals_get_one_outcome_each() {
     assert_eq!(cluster.settle(&[0, 1, 2]).len(), 200);
 }
 
-/// Proposals wait while the disk stalls, and all of them are there when it writes again.
+/// Proposals wait while the disk is stalled, and all of them complete when it recovers.
 #[test]
 fn proposals_wait_while_the_disk_stalls() {
     let mut cluster = Cluster::form(&DEFAULT, None);
@@ -199,7 +203,8 @@ fn proposals_wait_while_the_disk_stalls() {
     }
     let value = "v".repeat(50 << 10);
     let open: Vec<_> = (0..60).map(|number| cluster.propose(leader, &format!("{number}"), &value)).collect();
-    // Calls are looked at in order, and one that fits into no entry is refused at once. So the answer to it comes after all refusals.
+    // Calls are processed in order, and an oversized command is rejected immediately. Its response therefore follows
+    // all other rejections.
     let too_large = "v".repeat(255 << 10);
     let answer = cluster.propose(leader, "last", &too_large);
     let answer = answer.recv_timeout(PATIENCE).unwrap();
@@ -216,8 +221,8 @@ fn proposals_wait_while_the_disk_stalls() {
             Err(_) => waiting.push(answers),
         }
     }
-    assert!(!waiting.is_empty(), "none waits for the disk");
-    assert!(refused > 0, "nothing was refused: 3 MB went into a log ring of 1 MB");
+    assert!(!waiting.is_empty(), "no proposal is waiting for the disk");
+    assert!(refused > 0, "no proposal was rejected, although 3 MB cannot fit in a 1 MB log ring");
     for node in 0..3 {
         cluster.pause_storage(node, false);
     }
@@ -231,7 +236,7 @@ fn proposals_wait_while_the_disk_stalls() {
     assert_eq!(cluster.violations(), Vec::<String>::new());
 }
 
-/// FORM-2 and RAFT-5: frames of another cluster, for another replica, or from another node never reach raft. Bytes that are no frame are ignored.
+/// FORM-2, RAFT-5: frames with the wrong cluster, replica or sender never reach Raft. Malformed frames are ignored.
 #[test]
 fn frames_of_strangers_do_not_reach_raft() {
     use mareedb_consensusd::messages::raft::{AppendRequest, VoteRequest};
@@ -252,7 +257,7 @@ fn frames_of_strangers_do_not_reach_raft() {
     let ask = |cluster: RandomId, from: ReplicaId, to: ReplicaId| Frame::Request {
         route: Route { cluster, group: FIRST_DATA_GROUP, from, to },
         call: 1,
-        // A vote of a far later term would depose the leader.
+        // A vote request with a much higher term would depose the leader.
         request: Request::Vote(VoteRequest::campaign(term + 100, from, None)),
     };
     let honest = |frame: &Frame| mareedb_ipc::wire::encode(frame);
@@ -270,7 +275,7 @@ fn frames_of_strangers_do_not_reach_raft() {
     ] {
         cluster.network().inject(leader, (leader + 1) % 3, frame);
     }
-    // A node at a member's address that is not that member any more, since its data directory was wiped.
+    // This node has a member's address, but is no longer that member because its data directory was wiped.
     let wiped = NodeIdentity { id: None, cluster: None, ..member };
     let deposes = Frame::Request {
         route: Route { cluster: id, group: FIRST_DATA_GROUP, from: other, to: own },
@@ -284,10 +289,10 @@ fn frames_of_strangers_do_not_reach_raft() {
     };
     cluster.network().inject_of(leader, wiped, honest(&deposes));
     cluster.write(&[leader], "still", "1");
-    assert_eq!(cluster.term(leader), term, "a stranger has changed the term");
+    assert_eq!(cluster.term(leader), term, "an invalid frame changed the term");
 }
 
-/// Frames of another node at a dead member's address do not make the member look alive.
+/// Frames from another node at a dead member's address do not make the member appear online.
 #[test]
 fn a_stranger_at_a_members_address_is_not_the_member() {
     let mut cluster = Cluster::form(&DEFAULT, None);
@@ -297,7 +302,7 @@ fn a_stranger_at_a_members_address_is_not_the_member() {
     let (id, run) = (who.id, 7);
     cluster.kill_consensus(dead);
     let strangers = [
-        // Its data directory was wiped.
+        // The same node with a wiped data directory.
         NodeIdentity { id: None, cluster: None, ..who.clone() },
         // Another member with a copied configuration.
         NodeIdentity { id: id.map(|id| mareedb_ipc::wire::NodeId(id.0 % 3 + 1)), ..who.clone() },
@@ -319,10 +324,10 @@ fn a_stranger_at_a_members_address_is_not_the_member() {
             break online;
         }
     };
-    assert!(!seen, "a dead voter is shown online");
+    assert!(!seen, "a dead voter is reported as online");
 }
 
-/// Whatever nodes die meanwhile: the next leader of the meta group finds none, and writes them.
+/// If the leader fails before it writes the initial metadata, the next leader of the meta group writes it.
 #[test]
 fn a_new_cluster_gets_its_rows() {
     let mut cluster = Cluster::form(&DEFAULT, None);
@@ -330,9 +335,9 @@ fn a_new_cluster_gets_its_rows() {
     cluster.kill_consensus(leader);
     cluster.start_consensus(leader);
     for node in 0..3 {
-        let rows = cluster.disk(node).wait("rows", |content| {
+        let rows = cluster.disk(node).wait("the metadata", |content| {
             let state = &content.groups.get(&META_GROUP)?.state;
-            Rows::read(state.map.iter()).expect("whole rows")
+            Rows::read(state.map.iter()).expect("the metadata should be valid")
         });
         let members = rows.members().into_iter();
         let names: Vec<String> = members.map(|member| member.facts.name).collect();
@@ -340,13 +345,15 @@ fn a_new_cluster_gets_its_rows() {
     }
 }
 
-/// A node whose storage does not serve could not write its vote, and the group would be without a leader meanwhile.
+/// A node whose storage is unavailable cannot persist its vote, so a transfer to it would leave the group without a
+/// leader.
 #[test]
 fn leadership_is_not_handed_to_a_node_without_storage() {
     let mut cluster = Cluster::form(&DEFAULT, None);
     let leader = cluster.leader();
     let away = (leader + 1) % 3;
-    // The others learn it from the next ping, within 300 ms. No view shows that, and a transfer before it would take place.
+    // The other nodes learn the storage state from the next ping, within 300 ms. An earlier transfer would be accepted,
+    // and no view exposes this state, so the test must sleep.
     let pause = std::time::Duration::from_millis(500);
     cluster.storage_ready(away, true);
     std::thread::sleep(pause);
@@ -364,13 +371,15 @@ fn leadership_is_not_handed_to_a_node_without_storage() {
     cluster.write(&[away], "moved", "2");
 }
 
-/// LIVE-7: a leader that has begun a transfer does nothing more, and here no other node has the whole log.
+/// LIVE-7: a leader stops serving once it starts a transfer. Here no other node has the complete log, so the leader
+/// must campaign again.
 #[test]
 fn a_leader_whose_transfer_fails_campaigns_again() {
     let mut cluster = Cluster::form(&DEFAULT, None);
     let leader = cluster.leader_of_all();
     let (heir, third) = ((leader + 1) % 3, (leader + 2) % 3);
-    // There and back, so that a transfer of an earlier term is still watched when the one that fails begins.
+    // Transfer leadership and back, so that a transfer from an earlier term is still being monitored when the failing
+    // one starts.
     while cluster.transfer(leader, heir).is_err() {}
     while cluster.leader_of_all() != heir {}
     while cluster.transfer(heir, leader).is_err() {}
@@ -379,7 +388,7 @@ fn a_leader_whose_transfer_fails_campaigns_again() {
     loop {
         cluster.kill_consensus(heir);
         cluster.write(&[leader], "without it", "1");
-        // The leader does not know yet that it is gone, unless the machine is busy.
+        // Unless the machine is busy, the leader does not know yet that the target is down.
         let Err(why) = cluster.transfer(leader, heir) else {
             break;
         };
@@ -389,7 +398,7 @@ fn a_leader_whose_transfer_fails_campaigns_again() {
         assert_eq!(cluster.leader_of_all(), leader);
     }
     cluster.kill_consensus(third);
-    cluster.network().wait("it has no quorum", |views| {
+    cluster.network().wait("the leader to lose its quorum", |views| {
         let groups = &views.get(&leader)?.groups;
         groups.iter().all(|group| !group.quorum_ok).then_some(())
     });
@@ -397,20 +406,20 @@ fn a_leader_whose_transfer_fails_campaigns_again() {
     cluster.write(&[leader, heir], "again", "2");
 }
 
-/// A transfer succeeds only with the whole log, and meanwhile the group is without a leader.
+/// A transfer completes only when the target has the whole log, and the group has no leader until then.
 #[test]
 fn leadership_is_not_handed_to_a_node_that_lacks_many_entries() {
     let mut cluster = Cluster::form(&DEFAULT, None);
     let leader = cluster.leader_of_all();
     let away = (leader + 1) % 3;
-    let to = cluster.network().wait("an id", |views| views.get(&away).map(|view| view.me.id));
+    let to = cluster.network().wait("the target's node id", |views| views.get(&away).map(|view| view.me.id));
     let term = cluster.term(leader);
     cluster.pause_storage(away, true);
     for number in 0..1_200 {
         cluster.write(&[leader], &format!("{}", number % 10), "v");
     }
-    // The missing entries count only once they are old.
-    cluster.network().wait("the lag is known", |views| {
+    // Missing entries prevent a transfer only once they are old enough.
+    cluster.network().wait("the lag to be reported", |views| {
         let members = &views.get(&leader)?.members;
         let member = members.iter().find(|member| Some(member.id) == to)?;
         member.lag_ms.filter(|lag| *lag > 400).map(drop)
@@ -430,14 +439,16 @@ fn leadership_is_not_handed_to_a_node_that_lacks_many_entries() {
     assert_eq!(cluster.violations(), Vec::<String>::new());
 }
 
-/// Only a node that leads all groups can change the members. Here the meta group's leader never gets the data, so that it cannot lead all.
+/// Only a node that leads all groups can change the membership. Here the meta group's leader never receives the data
+/// group's entries, so it cannot lead both.
 #[test]
 fn the_meta_group_follows_the_data_if_its_leader_lacks_that() {
     const QUICK: Timing = Timing { heartbeat_ms: 50, min_ms: 200, max_ms: 400 };
     let mut cluster = Cluster::form(&QUICK, None);
     let first = cluster.leader_of_all();
     let (meta, other) = ((first + 1) % 3, (first + 2) % 3);
-    // It gets no data, and at first the others cannot stand for election in the meta group.
+    // The node `meta` receives no data group requests. Initially, the other nodes also cannot campaign in the meta
+    // group.
     let hold = |cluster: &Cluster, holds_votes: bool| {
         for from in [first, other] {
             let to_meta = format!("127.0.0.{}:7001", meta + 1);
@@ -454,7 +465,7 @@ fn the_meta_group_follows_the_data_if_its_leader_lacks_that() {
     hold(&cluster, true);
     cluster.write(&[first], "behind", "1");
     cluster.kill_consensus(first);
-    cluster.network().wait("the meta group is led", |views| {
+    cluster.network().wait("the lagging node to lead the meta group", |views| {
         let view = views.get(&meta)?;
         let group = view.group(META_GROUP)?;
         (group.leader.is_some() && group.leader == view.me.id).then_some(())
@@ -468,7 +479,8 @@ fn the_meta_group_follows_the_data_if_its_leader_lacks_that() {
     assert_eq!(cluster.violations(), Vec::<String>::new());
 }
 
-/// A node with a stalled disk cannot follow its successor yet, but shows it by the leader hint, as long as a majority can follow it.
+/// A former leader with a stalled disk cannot follow its successor yet. It reports the successor from the leader hint,
+/// as long as a majority can follow that successor.
 #[test]
 fn a_leader_that_only_the_hint_names_is_shown_while_a_majority_can_follow_it() {
     let mut cluster = Cluster::form(&DEFAULT, None);
@@ -477,7 +489,7 @@ fn a_leader_that_only_the_hint_names_is_shown_while_a_majority_can_follow_it() {
     cluster.pause_storage(stalled, true);
     cluster.disk_stalls(stalled, true);
     let shown = |views: &BTreeMap<usize, ClusterView>| data(views.get(&stalled)?)?.leader;
-    let successor = cluster.network().wait("the successor is shown", |views| {
+    let successor = cluster.network().wait("the successor to be reported", |views| {
         let leader = shown(views)?;
         (0..3).find(|node| *node != stalled && views[node].me.id == Some(leader))
     });
@@ -485,11 +497,11 @@ fn a_leader_that_only_the_hint_names_is_shown_while_a_majority_can_follow_it() {
     let third = 3 - stalled - successor;
     cluster.kill_consensus(third);
     cluster.kill_storage(third);
-    cluster.network().wait("nobody can follow it", |views| shown(views).is_none().then_some(()));
+    cluster.network().wait("the successor to no longer be reported", |views| shown(views).is_none().then_some(()));
 }
 
-/// A command that one member's rings do not carry is refused with that member's name, and stops nothing. Smaller ones reach it in requests that its
-/// rings carry.
+/// A command that is too large for one member's rings is rejected with that member's name and does not block later
+/// writes. Smaller commands reach the member in requests that fit its rings.
 #[test]
 fn a_command_that_one_member_cannot_receive_is_refused() {
     let small = 0;
@@ -503,7 +515,7 @@ fn a_command_that_one_member_cannot_receive_is_refused() {
     }
     let large = "v".repeat(100 << 10);
     let refused = cluster.try_write(leader, "large", &large).unwrap_err();
-    assert!(refused.contains("TooLarge") && refused.contains("'node1' takes at most"), "{refused}");
+    assert!(refused.contains("TooLarge") && refused.contains("'node1' accepts at most"), "{refused}");
     cluster.write(&[leader], "after", "2");
     cluster.kill_consensus(small);
     let value = "v".repeat(40 << 10);

@@ -1,7 +1,8 @@
-//! A model of storaged: a disk that keeps what is durable, and a process that loses everything else when it is killed.
+//! A model of storaged: a disk that holds the durable state, and a process that loses all other state when it is
+//! killed.
 //!
-//! An operation is on the disk when the ring's head has passed it, and not before. A paused storaged takes operations off the ring and makes none
-//! durable, as with a slow device. The state machine is a map, durable at once.
+//! An operation is durable exactly when the ring's head has passed it. A paused storaged reads operations from the ring
+//! but does not persist them, like a slow device. The state machine is a map whose changes are durable immediately.
 
 use crate::cluster::{PATIENCE, lock};
 use bytes::Bytes;
@@ -20,7 +21,7 @@ use std::sync::{Arc, Condvar, Mutex};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-/// Outcomes in one answer: few, so that consensusd has to ask again.
+/// The maximum number of outcomes per response. It is small so that consensusd must request the rest.
 const OUTCOMES_MAX: usize = 3;
 
 /// The durable state of a replica.
@@ -41,7 +42,7 @@ pub struct Group {
 pub struct State {
     pub meta: SnapshotMeta,
     pub map: BTreeMap<Bytes, Bytes>,
-    /// Of the last `Raise` that was applied here; no snapshot has it.
+    /// The level of the last `Raise` applied on this replica. The model's snapshots do not include it.
     pub level: u32,
     outcomes: BTreeMap<u64, Bytes>,
 }
@@ -54,7 +55,7 @@ impl Default for State {
     }
 }
 
-/// A disk, which outlives every run of storaged.
+/// A simulated disk, which survives restarts of storaged.
 #[derive(Default)]
 pub struct Disk {
     content: Mutex<Content>,
@@ -73,7 +74,7 @@ impl Disk {
         look(&lock(&self.content))
     }
 
-    /// Waits until `look` finds something in the content.
+    /// Waits until `check` returns a value for the disk's content. Panics on timeout.
     pub fn wait<T>(&self, what: &str, mut look: impl FnMut(&Content) -> Option<T>) -> T {
         let deadline = Instant::now() + PATIENCE;
         let mut content = lock(&self.content);
@@ -81,8 +82,8 @@ impl Disk {
             if let Some(found) = look(&content) {
                 return found;
             }
-            assert!(Instant::now() < deadline, "the disk never shows: {what}");
-            content = self.changed.wait_timeout(content, Duration::from_millis(100)).expect("no poison").0;
+            assert!(Instant::now() < deadline, "timed out waiting for {what} on disk");
+            content = self.changed.wait_timeout(content, Duration::from_millis(100)).expect("the mutex should not be poisoned").0;
         }
     }
 }
@@ -94,11 +95,11 @@ pub struct Storage {
     thread: Option<JoinHandle<()>>,
 }
 
-/// What a test asks of a running storaged.
+/// Flags with which a test controls a running storaged.
 #[derive(Default)]
 pub struct Switches {
     end: AtomicBool,
-    /// While set, nothing becomes durable and no request is answered.
+    /// While set, nothing becomes durable and no request receives a response.
     pub paused: AtomicBool,
     /// While set, nothing is applied.
     pub applies_late: AtomicBool,
@@ -118,7 +119,7 @@ impl Drop for Storage {
     fn drop(&mut self) {
         self.switches.end.store(true, Ordering::SeqCst);
         if let Some(thread) = self.thread.take() {
-            thread.join().expect("the model does not panic");
+            thread.join().expect("the storage thread panicked");
         }
     }
 }
@@ -130,7 +131,7 @@ struct Running<'a> {
     answers: VecDeque<FromStorage>,
     open: BTreeMap<RandomId, State>,
     receiving: BTreeMap<RandomId, BTreeMap<Bytes, Bytes>>,
-    /// Requests to apply that wait.
+    /// Deferred apply requests.
     late: Vec<(u64, StorageRequest)>,
 }
 
@@ -154,7 +155,7 @@ fn run(mut inheritance: Inheritance, disk: &Disk, switches: &Switches) {
     let mut pending = VecDeque::new();
     while !switches.end.load(Ordering::SeqCst) {
         board.beat();
-        while let Some(taken) = receiver.try_recv::<ToStorage>().expect("a sound ring") {
+        while let Some(taken) = receiver.try_recv::<ToStorage>().expect("the ring should be intact") {
             pending.push_back(taken);
         }
         if !switches.paused.load(Ordering::SeqCst) {
@@ -176,13 +177,13 @@ fn run(mut inheritance: Inheritance, disk: &Disk, switches: &Switches) {
             disk.changed.notify_all();
         }
         while let Some(answer) = running.answers.front() {
-            if running.sender.try_send(answer).expect("a sound ring").is_none() {
+            if running.sender.try_send(answer).expect("the ring should be intact").is_none() {
                 break;
             }
             running.answers.pop_front();
         }
         running.sender.publish();
-        if receiver.arm().expect("a sound ring") {
+        if receiver.arm().expect("the ring should be intact") {
             bell.wait(Some(Duration::from_millis(2)));
             bell.drain();
         }
@@ -201,7 +202,7 @@ impl Running<'_> {
         let disk = self.disk;
         let mut content = lock(&disk.content);
         let group = |content: &mut Content, group: GroupId| -> Group {
-            content.groups.get(&group).expect("the replica exists").clone()
+            content.groups.get(&group).expect("the replica should exist").clone()
         };
         match message {
             ToStorage::Hello { attachment, number } => {
@@ -236,7 +237,7 @@ impl Running<'_> {
                 content.groups.insert(id, changed);
             }
             ToStorage::Append { group: id, entries } => {
-                let changed = content.groups.get_mut(&id).expect("the replica exists");
+                let changed = content.groups.get_mut(&id).expect("the replica should exist");
                 for entry in entries {
                     let next = changed
                         .log
@@ -244,22 +245,22 @@ impl Running<'_> {
                         .map(|(index, _)| index + 1)
                         .or(changed.purged.map(|at| at.index + 1))
                         .unwrap_or(0);
-                    assert_eq!(entry.position.index, next, "RAFT-2: {id} has a hole");
+                    assert_eq!(entry.position.index, next, "RAFT-2: the log of {id} has a gap");
                     changed.log.insert(next, entry);
                 }
             }
             ToStorage::Truncate { group: id, last } => {
-                let changed = content.groups.get_mut(&id).expect("the replica exists");
+                let changed = content.groups.get_mut(&id).expect("the replica should exist");
                 changed.log.split_off(&last.map_or(0, |last| last.index + 1));
             }
             ToStorage::Purge { group: id, upto } => {
-                let changed = content.groups.get_mut(&id).expect("the replica exists");
+                let changed = content.groups.get_mut(&id).expect("the replica should exist");
                 assert!(changed.state.meta.last_applied.is_some_and(|at| at.index >= upto.index), "STO-PURGE");
                 changed.log = changed.log.split_off(&(upto.index + 1));
                 changed.purged = Some(upto);
             }
             ToStorage::SaveCommitted { group: id, committed } => {
-                let changed = content.groups.get_mut(&id).expect("the replica exists");
+                let changed = content.groups.get_mut(&id).expect("the replica should exist");
                 changed.committed = committed;
             }
         }
@@ -268,7 +269,7 @@ impl Running<'_> {
     fn answer(&mut self, content: &mut Content, request: StorageRequest) -> StorageAnswer {
         match request {
             StorageRequest::Apply { group, results_from, upto } => {
-                let group = content.groups.get_mut(&group).expect("the replica exists");
+                let group = content.groups.get_mut(&group).expect("the replica should exist");
                 apply(group, upto, results_from)
             }
             StorageRequest::ReadLog { group, from, to, .. } => StorageAnswer::Log {
@@ -320,7 +321,7 @@ impl Running<'_> {
                 None => failed("no such transfer"),
                 Some(map) => {
                     content.installed += 1;
-                    let group = content.groups.get_mut(&group).expect("the replica exists");
+                    let group = content.groups.get_mut(&group).expect("the replica should exist");
                     group.state =
                         State { level: group.state.level, meta: meta.clone(), map, outcomes: BTreeMap::new() };
                     StorageAnswer::Snapshot(meta)
@@ -328,7 +329,7 @@ impl Running<'_> {
             },
             StorageRequest::ChainStatus { .. } => StorageAnswer::ChainStatus(sealed_chain().into()),
             StorageRequest::Partitions => StorageAnswer::Partitions(Vec::new()),
-            StorageRequest::Cut { .. } | StorageRequest::Measure { .. } => failed("the model is not split"),
+            StorageRequest::Cut { .. } | StorageRequest::Measure { .. } => failed("the model does not support splits"),
             StorageRequest::Chain { .. }
             | StorageRequest::ChangeStanding { .. }
             | StorageRequest::BeginRebuild { .. }
@@ -336,12 +337,12 @@ impl Running<'_> {
             | StorageRequest::OpenSealed { .. }
             | StorageRequest::HashSnapshot { .. }
             | StorageRequest::BeginSealed { .. }
-            | StorageRequest::FinishRebuild { .. } => failed("the model has no leaves"),
+            | StorageRequest::FinishRebuild { .. } => failed("the model does not support chains"),
         }
     }
 }
 
-/// The model computes no chain: each replica reports the same one, which is sealed for good. The simulation has real ones.
+/// Returns a fixed, permanently sealed chain status. This model computes no chains; the simulation tests use real ones.
 fn sealed_chain() -> ChainStatus {
     let head = Head { size: 1, root: [0; 32] };
     let seal = SealMark { size: 1, revision: Revision(u64::MAX), previous: 0 };
@@ -353,7 +354,7 @@ fn sealed_chain() -> ChainStatus {
     }
 }
 
-/// Whatever was asked for.
+/// Returns all items. The model ignores the query.
 fn read_all(state: &State) -> ReadResponse {
     let item = |(key, value): (&Bytes, &Bytes)| Item {
         key: key.clone(),
@@ -418,7 +419,7 @@ fn apply(group: &mut Group, upto: LogPosition, results_from: u64) -> StorageAnsw
             EntryBody::Blank | EntryBody::Block(_) => {}
             EntryBody::Membership(bytes) => state.meta.membership = Some((entry.position, bytes)),
             EntryBody::Normal(payload) => {
-                let (stamp, command) = unstamp(&payload).expect("a stamped command");
+                let (stamp, command) = unstamp(&payload).expect("the payload should be a stamped command");
                 let outcome = match command {
                     Command::Write { txn, .. } => {
                         let succeeded = carry_out(&mut state.map, txn);

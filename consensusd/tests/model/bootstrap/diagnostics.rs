@@ -1,4 +1,4 @@
-//! What a node shows while it waits, and the reasons why it can't take part.
+//! Tests the status that a node reports while it waits for a cluster, and the reasons for rejecting a node.
 
 use super::simulator::{World, addr, all_know_all};
 use super::*;
@@ -19,7 +19,8 @@ fn too_few_nodes_show_whom_they_wait_for() {
     assert!(world.settle());
 }
 
-/// What node1, whose configuration is right, waits for after a while.
+/// Applies `change` to three nodes, runs them briefly, and returns the waiting message of node1, which is configured
+/// correctly.
 fn awaited(change: impl FnOnce(&mut World)) -> String {
     let mut world = World::new(1, &all_know_all(3), 3);
     change(&mut world);
@@ -28,22 +29,22 @@ fn awaited(change: impl FnOnce(&mut World)) -> String {
         world.step();
     }
     let forming = world.nodes[0].bootstrap.as_ref().unwrap().forming();
-    forming.expect("it waits").message
+    forming.expect("node1 should still be waiting").message
 }
 
 #[test]
 fn a_waiting_node_shows_for_what_and_whose_configuration_asks_for_it() {
     let many = awaited(|world| world.nodes[2].config.cluster.replication_factor = 5);
-    assert_eq!(many, "3 nodes are there, and cluster.replication_factor of node3 asks for 5");
+    assert_eq!(many, "3 nodes are present, but cluster.replication_factor on node3 requires 5");
     let nobody = awaited(|world| world.nodes[2].config.cluster.peers.push(addr(4)));
     assert_eq!(nobody, "waiting for 10.0.0.4:7001 (in cluster.peers of node3)");
     let lost = awaited(|world| world.nodes[2].addr = addr(9));
-    assert!(lost.starts_with("node1 does not find node3 (10.0.0.9:7001) at this address"), "{lost}");
+    assert!(lost.starts_with("node1 cannot reach node3 (10.0.0.9:7001) at its advertised address"), "{lost}");
     let twins = awaited(|world| world.nodes[2].addr = addr(2));
-    assert!(twins.starts_with("node2 and node3 both say that they are at 10.0.0.2:7001"), "{twins}");
+    assert!(twins.starts_with("node2 and node3 both advertise 10.0.0.2:7001"), "{twins}");
 }
 
-/// The members of a cluster dial no other node, so that one that comes too late has to find out itself that it waits in vain.
+/// Members do not dial non-members, so a late node must detect by itself that the cluster has formed without it.
 #[test]
 fn a_late_node_shows_that_there_is_a_cluster_without_it() {
     let mut peers = all_know_all(3);
@@ -58,7 +59,7 @@ fn a_late_node_shows_that_there_is_a_cluster_without_it() {
         world.step();
     }
     let late = world.nodes[3].bootstrap.as_ref().unwrap();
-    let reason = late.refused().expect("a reason");
+    let reason = late.refused().expect("the late node should be rejected");
     assert_eq!(reason.code, "WAITING_FOR_ADD_NODE");
     keeps_the_data(reason);
 }
@@ -71,13 +72,13 @@ fn a_node_of_another_name_or_with_a_damaged_record_does_not_start() {
     let records: Vec<NodeRecord> = world.nodes[0].records.values().cloned().collect();
     let mut config = world.nodes[0].config.clone();
     let started = |config: &Config| Bootstrap::new(config, "other", "a", "r", &records, Box::new(|| RandomId(1)));
-    // A container that was recreated has another host name.
+    // A recreated container has a different host name.
     let kept = started(&config).map(|bootstrap| bootstrap.name().to_owned());
     assert_eq!(kept.unwrap(), "node1");
     config.cluster.node_id = Some("other".to_owned());
     let config = &config;
     let renamed = started(config);
-    let renamed = renamed.err().expect("it is another node's");
+    let renamed = renamed.err().expect("another node's data directory should be rejected");
     assert_eq!(renamed.code, "NAME_CHANGED");
     keeps_the_data(&renamed);
     let damaged = vec![NodeRecord { name: IDENTITY.into(), value: Bytes::from_static(b"\xff\xff") }];
@@ -95,7 +96,8 @@ fn a_node_of_another_name_or_with_a_damaged_record_does_not_start() {
     }
 }
 
-/// No reason may suggest to empty a data directory: a node with an empty one cannot take a member's place.
+/// Asserts that `reason` does not suggest emptying a data directory. A node with an empty directory cannot resume as a
+/// member.
 fn keeps_the_data(reason: &Reason) {
     let Reason { code, message } = reason;
     assert!(!message.contains("empty"), "{code}: {message}");
@@ -125,7 +127,7 @@ fn nodes_that_are_no_members_are_refused_with_a_reason() {
             Action::Send(_, Message::Refuse(reason)) => Some(reason),
             _ => None,
         });
-        let reason = reason.expect("it is refused");
+        let reason = reason.expect("the hello should be rejected");
         keeps_the_data(&reason);
         reason.code
     };
@@ -135,7 +137,7 @@ fn nodes_that_are_no_members_are_refused_with_a_reason() {
     assert_eq!(refusal(hello("node9", 5, Some(cluster))), "WAITING_FOR_ADD_NODE");
     let copy = hello("node1", bootstrap.incarnation().0, Some(cluster));
     bootstrap.message("10.9.9.9:7001", RandomId(5), copy, 0);
-    let reason = bootstrap.refused().expect("another node runs on a copy");
+    let reason = bootstrap.refused().expect("the copied data directory should be detected");
     assert_eq!(reason.code, "DUPLICATE_INCARNATION");
     keeps_the_data(reason);
 }

@@ -1,10 +1,10 @@
-//! Nodes without `peers`, which discover each other: they join at any time, crash, and the network is cut while they form.
+//! Tests bootstrap by discovery, without `cluster.peers`, under late starts, crashes and network partitions.
 
 use super::simulator::{STEP_MS, World};
 use mareedb_consensusd::bootstrap::Bootstrap;
 use std::collections::BTreeSet;
 
-/// As long as it takes when one node vanishes for good and its announcement has to end.
+/// Enough time to form a cluster even if the announcement of a lost node must expire first.
 const LONG_MS: u64 = 150_000;
 
 impl World {
@@ -15,10 +15,10 @@ impl World {
     }
 
     fn bootstrap(&self, at: usize) -> &Bootstrap {
-        self.nodes[at].bootstrap.as_ref().expect("it runs")
+        self.nodes[at].bootstrap.as_ref().expect("the node should be running")
     }
 
-    /// The numbers of members of the clusters that have formed.
+    /// Returns the size of each cluster that has formed.
     fn sizes(&self) -> Vec<usize> {
         let formed = self.formed.values();
         formed.map(|formed| formed.members.len()).collect()
@@ -30,7 +30,7 @@ impl World {
     }
 }
 
-/// Three to five nodes are started within seven seconds of each other, and crash now and then.
+/// Starts three to five nodes at intervals of up to seven seconds, with occasional crashes.
 #[test]
 fn nodes_that_come_soon_after_each_other_form_one_cluster() {
     for seed in 1..=60 {
@@ -54,7 +54,8 @@ fn nodes_that_come_soon_after_each_other_form_one_cluster() {
     }
 }
 
-/// Nodes that have found each other wait for each other, however the network is cut then, and one that was cut off from the start is in time.
+/// Nodes that have discovered each other wait for each other during a network partition. A node that is briefly
+/// isolated from the start is still discovered in time.
 #[test]
 fn a_network_that_is_cut_while_they_form_gives_one_cluster() {
     for seed in 1..=60 {
@@ -77,7 +78,7 @@ fn a_network_that_is_cut_while_they_form_gives_one_cluster() {
     }
 }
 
-/// Nothing but a closed list of peers can exclude this.
+/// Only an explicit peer list can prevent this outcome.
 #[test]
 fn a_network_that_is_cut_before_they_find_each_other_gives_two() {
     let mut world = World::discovering(1, 6);
@@ -89,7 +90,7 @@ fn a_network_that_is_cut_before_they_find_each_other_gives_two() {
     world.nodes.iter_mut().for_each(|node| node.part = 0);
     world.run(30_000);
     assert_eq!(world.faults, Vec::<String>::new());
-    assert_eq!(world.sizes(), [3, 3], "and they stay apart");
+    assert_eq!(world.sizes(), [3, 3], "the two clusters should stay separate");
 }
 
 #[test]
@@ -99,19 +100,19 @@ fn a_node_that_comes_later_is_not_admitted_by_itself() {
         world.start(at);
     }
     world.run(20_000);
-    assert!(world.waits_for(0).contains("asks for 3"));
+    assert!(world.waits_for(0).contains("requires 3"));
     world.start(2);
     world.run(5_000);
     let waits_for = world.waits_for(0);
-    assert!(waits_for.contains("node1, node2, node3 have found each other"));
+    assert!(waits_for.contains("node1, node2, node3 have discovered each other"));
     world.run(20_000);
     assert_eq!(world.sizes(), [3]);
     world.start(3);
     world.run(20_000);
     assert_eq!(world.sizes(), [3]);
-    let refused = world.bootstrap(3).refused().expect("it is told so");
+    let refused = world.bootstrap(3).refused().expect("the late node should be rejected");
     assert_eq!(refused.code, "WAITING_FOR_ADD_NODE");
-    // Without discovery the members know each other.
+    // The members still know each other when discovery is disabled.
     for at in 0..3 {
         world.crash(at);
         world.nodes[at].config.cluster.auto_discover = false;
@@ -122,7 +123,7 @@ fn a_node_that_comes_later_is_not_admitted_by_itself() {
     assert_eq!(world.bootstrap(0).targets(), others);
 }
 
-/// The cluster may be off for longer than its nodes stay found, as after a power cut.
+/// The cluster may be down for longer than its announcements last, for example after a power failure.
 #[test]
 fn nodes_that_wait_to_be_added_form_no_cluster_of_their_own() {
     let mut world = World::discovering(1, 7);
@@ -132,7 +133,7 @@ fn nodes_that_wait_to_be_added_form_no_cluster_of_their_own() {
     world.run(65_000);
     (0..3).for_each(|at| world.crash(at));
     world.run(LONG_MS);
-    // Nor with one that never saw that cluster, or after their own restart.
+    // The waiting nodes also form no cluster after a restart, or with a node that never saw the existing cluster.
     world.start(6);
     for at in 3..6 {
         world.crash(at);
@@ -140,9 +141,9 @@ fn nodes_that_wait_to_be_added_form_no_cluster_of_their_own() {
     }
     world.run(LONG_MS);
     assert_eq!(world.sizes(), [3]);
-    let refused = world.bootstrap(6).refused().expect("it is told so");
+    let refused = world.bootstrap(6).refused().expect("the new node should be rejected");
     assert_eq!(refused.code, "WAITING_FOR_ADD_NODE");
-    // Under another name they are free.
+    // With a different cluster name, the nodes can form their own cluster.
     for at in 3..7 {
         world.crash(at);
         world.nodes[at].config.cluster.name = "other".into();
@@ -153,7 +154,7 @@ fn nodes_that_wait_to_be_added_form_no_cluster_of_their_own() {
     assert_eq!(world.faults, Vec::<String>::new());
 }
 
-/// Others that wait tell it, too.
+/// Other waiting nodes also tell a late node about the cluster. The remedy must still be `cluster add-node`.
 #[test]
 fn a_node_is_not_told_to_start_a_cluster_that_is_there() {
     let mut world = World::discovering(1, 5);
@@ -174,7 +175,7 @@ fn a_node_is_not_told_to_start_a_cluster_that_is_there() {
     assert!(told > 0);
 }
 
-/// As when their directories are emptied one after the other.
+/// This happens when the members' data directories are emptied one after another.
 #[test]
 fn a_cluster_that_is_gone_soon_is_not_waited_for() {
     let mut world = World::discovering(1, 3);
@@ -187,10 +188,10 @@ fn a_cluster_that_is_gone_soon_is_not_waited_for() {
         world.run(5_000);
     }
     world.run(20_000);
-    assert_eq!(world.sizes(), [3, 3], "the old one, and a new one");
+    assert_eq!(world.sizes(), [3, 3], "expected the old cluster and a new one");
 }
 
-/// One was there under the same name a moment ago.
+/// The third node first announces the same cluster name as the others, and then a different one.
 #[test]
 fn a_node_that_has_got_another_name_is_left_alone() {
     let mut world = World::discovering(1, 3);
@@ -200,16 +201,16 @@ fn a_node_that_has_got_another_name_is_left_alone() {
     for _ in 0..30_000 / STEP_MS {
         for at in 0..2 {
             let others = [world.nodes[1 - at].addr.clone()];
-            let bootstrap = world.nodes[at].bootstrap.as_mut().expect("it runs");
+            let bootstrap = world.nodes[at].bootstrap.as_mut().expect("the node should be running");
             bootstrap.set_found(&others, &elsewhere);
         }
         world.step();
     }
     assert!(world.formed.is_empty());
-    assert!(world.waits_for(0).starts_with("2 nodes are there"));
+    assert!(world.waits_for(0).starts_with("2 nodes are present"));
 }
 
-/// Its announcement lasts for two minutes.
+/// The announcement of the lost node expires after two minutes.
 #[test]
 fn a_node_that_vanishes_for_good_is_waited_for_and_then_left_out() {
     let mut world = World::discovering(1, 4);
@@ -219,7 +220,7 @@ fn a_node_that_vanishes_for_good_is_waited_for_and_then_left_out() {
     world.run(20_000);
     assert!(world.formed.is_empty());
     let waits_for = world.waits_for(0);
-    let expected = format!("waiting for {} (found by ", world.nodes[3].addr);
+    let expected = format!("waiting for {} (discovered by ", world.nodes[3].addr);
     assert!(waits_for.starts_with(&expected), "{waits_for}");
     world.run(LONG_MS);
     assert_eq!(world.sizes(), [3]);

@@ -1,4 +1,4 @@
-//! Bootstrap of simulated nodes.
+//! Tests the bootstrap protocol with simulated nodes.
 
 mod diagnostics;
 mod discovery;
@@ -15,7 +15,7 @@ use simulator::{STEP_MS, World, addr, all_know_all};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Range;
 
-/// Nodes that were started and crashed at random, over a faulty network.
+/// Returns a simulation in which nodes have started and crashed at random on a faulty network.
 fn after_faults(seed: u64, peers: &[Vec<String>]) -> World {
     let mut world = World::new(seed, peers, 3);
     world.loss = world.random.below(60);
@@ -37,7 +37,7 @@ fn after_faults(seed: u64, peers: &[Vec<String>]) -> World {
 fn exactly_one_cluster_is_formed_whatever_crashes() {
     for seed in 1..=600 {
         let mut world = after_faults(seed, &all_know_all(3));
-        assert!(world.settle(), "seed {seed}: no cluster");
+        assert!(world.settle(), "seed {seed}: no cluster formed");
         assert_eq!(world.faults, Vec::<String>::new(), "seed {seed}");
         let ids: Vec<_> = world.nodes.iter().map(|node| node.bootstrap.as_ref().unwrap().my_id()).collect();
         assert_eq!(ids, [Some(NodeId(1)), Some(NodeId(2)), Some(NodeId(3))], "seed {seed}");
@@ -46,14 +46,15 @@ fn exactly_one_cluster_is_formed_whatever_crashes() {
     }
 }
 
-/// `cluster.peers` of four nodes: node1 has all of them, the others only each other, so that they may form a cluster without it.
+/// Returns `cluster.peers` for four nodes. node1 lists all four, but the others list only each other, so they may form
+/// a cluster without node1.
 fn three_of_four() -> Vec<Vec<String>> {
     let mut peers = vec![(1..=4).map(addr).collect()];
     peers.resize(4, (2..=4).map(addr).collect());
     peers
 }
 
-/// FORM-1: clusters that share members are proposed, while messages are lost, late or repeated, and nodes crash.
+/// FORM-1: overlapping clusters are proposed while nodes crash and messages are lost, delayed or duplicated.
 #[test]
 fn one_of_several_proposed_clusters_is_formed() {
     let mut sizes = BTreeSet::new();
@@ -62,16 +63,16 @@ fn one_of_several_proposed_clusters_is_formed() {
         let mut world = after_faults(seed, &three_of_four());
         let formed = world.settle();
         assert_eq!(world.faults, Vec::<String>::new(), "seed {seed}");
-        assert!(formed, "seed {seed}: no cluster: {:#?}", world.states());
+        assert!(formed, "seed {seed}: no cluster formed: {:#?}", world.states());
         assert_eq!(world.formed.len(), 1, "seed {seed}");
         sizes.extend(world.formed.values().map(|formed| formed.members.len()));
         given_up += world.accepted.len() - 1;
     }
     assert_eq!(sizes, BTreeSet::from([3, 4]));
-    assert!(given_up > 5, "{given_up} clusters were given up");
+    assert!(given_up > 5, "only {given_up} proposals were abandoned");
 }
 
-/// Four nodes, each of which proposes clusters of random members now and then. `early_answers`: see [`World`].
+/// Runs four nodes that occasionally propose clusters with random members. See [`Simulation`] for `early_responses`.
 fn with_rival_proposals(seed: u64, early_answers: Option<&'static str>) -> World {
     let mut world = World::new(seed, &all_know_all(4), 4);
     world.early_answers = early_answers;
@@ -91,7 +92,7 @@ fn with_rival_proposals(seed: u64, early_answers: Option<&'static str>) -> World
     world
 }
 
-/// Among these seeds are some that show each of the faults that are planted below.
+/// A range of seeds that exposes each of the faults planted below.
 const RIVAL_SEEDS: Range<u64> = 1_600..2_000;
 
 /// FORM-1
@@ -102,13 +103,13 @@ fn nobody_is_a_member_of_two_clusters() {
         let world = with_rival_proposals(seed, None);
         assert_eq!(world.faults, Vec::<String>::new(), "seed {seed}");
         let alive = world.accepted.len() - world.formed.len();
-        assert!(world.is_settled(), "seed {seed}: {alive} others");
+        assert!(world.is_settled(), "seed {seed}: bootstrap did not finish; {alive} proposals formed no cluster");
         given_up += alive;
     }
-    assert!(given_up > 100, "{given_up} clusters were given up");
+    assert!(given_up > 100, "only {given_up} proposals were abandoned");
 }
 
-/// Shows that the tests above would notice an answer that is sent before its record is durable.
+/// Shows that the tests above detect a response that is sent before its record is durable.
 #[test]
 fn an_answer_before_its_record_is_durable_would_be_found() {
     for record in [ACCEPTED, REJECTED] {
@@ -117,11 +118,11 @@ fn an_answer_before_its_record_is_durable_would_be_found() {
             !world.faults.is_empty()
         };
         let found = RIVAL_SEEDS.rev().find(breaks);
-        assert!(found.is_some(), "no broken promise in {record} is found: look for other seeds");
+        assert!(found.is_some(), "no seed detects an early response for the record {record}: choose other seeds");
     }
 }
 
-/// FORM-1: the node that proposed a cluster may be lost as soon as another member has accepted it.
+/// FORM-1: a cluster survives the loss of its proposer once another member has accepted it.
 #[test]
 fn a_cluster_is_formed_without_the_one_that_proposed_it() {
     for seed in 1..=200 {
@@ -139,7 +140,7 @@ fn a_cluster_is_formed_without_the_one_that_proposed_it() {
             let forming = bootstrap.forming();
             assert!(bootstrap.formed().is_some(), "seed {seed}: {forming:?}");
         }
-        assert!(world.settle(), "seed {seed}: it comes back");
+        assert!(world.settle(), "seed {seed}: the proposer did not rejoin");
         assert_eq!(world.faults, Vec::<String>::new(), "seed {seed}");
     }
 }
@@ -150,13 +151,13 @@ fn incomplete_lists_of_peers_are_completed_by_hellos() {
     let peers = vec![vec![addr(2)], vec![addr(1), addr(2), addr(3)], vec![addr(2)]];
     for seed in 1..=50 {
         let mut world = after_faults(seed, &peers);
-        assert!(world.settle(), "seed {seed}: no cluster");
+        assert!(world.settle(), "seed {seed}: no cluster formed");
         assert_eq!(world.faults, Vec::<String>::new(), "seed {seed}");
         assert_eq!(world.nodes[0].bootstrap.as_ref().unwrap().formed().unwrap().members.len(), 3);
     }
 }
 
-/// No cluster with a member at another address than it names is accepted: the others could never reach it.
+/// No cluster is accepted while a member advertises a wrong address, because the others could never reach that member.
 #[test]
 fn a_wrong_address_is_corrected_before_a_cluster_forms() {
     for wrong in 0..3 {
@@ -169,7 +170,7 @@ fn a_wrong_address_is_corrected_before_a_cluster_forms() {
         assert!(world.formed.is_empty());
         world.crash(wrong);
         world.nodes[wrong].addr = addr(wrong + 1);
-        assert!(world.settle(), "node{} is corrected", wrong + 1);
+        assert!(world.settle(), "no cluster formed after correcting node{}", wrong + 1);
         let formed = world.formed.values().next().unwrap();
         assert_eq!(formed.members.len(), 3);
         assert!(formed.members.iter().all(|member| member.facts.addr != addr(9)));
@@ -184,7 +185,7 @@ fn a_member_that_has_changed_is_in_a_new_proposal() {
             world.nodes[2].name = "node9".into();
         },
         &|world| world.change_addr(2, addr(9)),
-        // These two have accepted.
+        // These two nodes have already accepted the proposal.
         &|world| (0..2).for_each(|at| world.change_addr(at, addr(at + 8))),
     ];
     let mut tried = [0; 3];
@@ -204,7 +205,7 @@ fn a_member_that_has_changed_is_in_a_new_proposal() {
         assert_eq!(world.faults, Vec::<String>::new(), "seed {seed}");
         for node in &world.nodes {
             let bootstrap = node.bootstrap.as_ref().unwrap();
-            let formed = bootstrap.formed().expect("it is a member");
+            let formed = bootstrap.formed().expect("the node should be a member");
             let myself = formed.member(bootstrap.incarnation()).unwrap();
             assert_eq!(&myself.facts, bootstrap.facts(), "seed {seed}");
         }
@@ -212,7 +213,7 @@ fn a_member_that_has_changed_is_in_a_new_proposal() {
     assert!(tried.iter().all(|tried| *tried > 5), "{tried:?}");
 }
 
-/// A machine was cloned, and the copy got another name: two nodes with one incarnation would count as two members.
+/// Simulates a machine that was cloned and renamed. Two nodes with the same incarnation must not count as two members.
 #[test]
 fn nodes_with_copies_of_one_directory_form_no_cluster() {
     let mut world = World::new(1, &all_know_all(3), 3);
@@ -228,8 +229,8 @@ fn nodes_with_copies_of_one_directory_form_no_cluster() {
     }
     assert!(world.formed.is_empty());
     let forming = world.nodes[0].bootstrap.as_ref().unwrap().forming();
-    let message = forming.expect("it waits").message;
-    assert!(message.contains("run on copies of one data directory"), "{message}");
+    let message = forming.expect("node1 should still be waiting").message;
+    assert!(message.contains("are running on copies of the same data directory"), "{message}");
     world.crash(2);
     world.nodes[2].records.clear();
     assert!(world.settle());
@@ -244,7 +245,7 @@ fn a_name_may_be_corrected_until_a_cluster_is_accepted() {
         world.step();
     }
     let refused = world.nodes[2].bootstrap.as_ref().unwrap().refused();
-    assert_eq!(refused.expect("a reason").code, "NAME_TAKEN");
+    assert_eq!(refused.expect("the duplicate name should be rejected").code, "NAME_TAKEN");
     let before = world.incarnation(2);
     world.crash(2);
     world.nodes[2].name = "node3".into();
@@ -280,7 +281,7 @@ fn a_node_without_cluster_mode_ignores_others_until_it_has_formed() {
         }),
     )
     .unwrap();
-    // Its first record is being written while another node, which has it among its peers, sends one hello after the other.
+    // While the node writes its first record, another node that lists it as a peer keeps sending hellos.
     let other = RandomId(99);
     let hello = |met: BTreeSet<RandomId>| Message::Hello {
         facts: Facts { name: "other".into(), incarnation: other, addr: addr(2), rest_addr: "10.0.0.2:8080".into() },
@@ -307,12 +308,13 @@ fn a_node_without_cluster_mode_ignores_others_until_it_has_formed() {
         }
     }
     assert_eq!(alone.formed().unwrap().members.len(), 1);
-    // From then on it answers: there is a cluster without the other.
+    // Once its cluster has formed, the node responds with a rejection.
     let answers = alone.message(&addr(2), other, hello(BTreeSet::from([other])), now);
     assert!(matches!(&answers[..], [Action::Send(_, Message::Refuse(_))]));
 }
 
-/// FORM-1: a cluster is formed here when its record is durable, whatever ends before.
+/// FORM-1: a node considers its cluster formed only when the cluster's record is durable, regardless of which writes
+/// complete earlier.
 #[test]
 fn only_the_record_of_the_cluster_completes_it() {
     let mut config = Config::default();
@@ -323,15 +325,15 @@ fn only_the_record_of_the_cluster_completes_it() {
         let save = |action: &Action| matches!(action, Action::Save(record) if record.name != KEY);
         actions.iter().filter(|action| save(action)).count()
     };
-    // However long the first write takes, there is one.
+    // The first write is issued only once, however long it takes.
     let writes: usize = (0..5).map(|turn| saves(bootstrap.tick(turn * 100))).sum();
-    assert_eq!(writes, 1, "the end of a second one would complete a later write");
+    assert_eq!(writes, 1, "the completion of a duplicate write would be mistaken for that of a later write");
     bootstrap.saved(IDENTITY);
-    assert_eq!(saves(bootstrap.tick(500)), 1, "it accepts its own proposal");
+    assert_eq!(saves(bootstrap.tick(500)), 1, "the node should accept its own proposal");
     bootstrap.saved(ACCEPTED);
-    assert_eq!(saves(bootstrap.tick(600)), 1, "all have accepted");
-    assert!(bootstrap.formed().is_none(), "nothing of it is durable");
-    // A member that has not heard yet that this node was added.
+    assert_eq!(saves(bootstrap.tick(600)), 1, "the cluster should be saved once all members have accepted it");
+    assert!(bootstrap.formed().is_none(), "the cluster is not durable yet");
+    // A rejection arrives from a member that does not know yet that this node was added.
     let reason = Reason { code: "WAITING_FOR_ADD_NODE".into(), message: String::new() };
     bootstrap.message("b", RandomId(2), Message::Refuse(reason), 650);
     bootstrap.saved(IDENTITY);
@@ -339,7 +341,7 @@ fn only_the_record_of_the_cluster_completes_it() {
     assert_eq!(bootstrap.refused(), None);
 }
 
-/// MEM-6: a restarted node may see older rows first.
+/// MEM-6: a restarted node may see outdated metadata first.
 #[test]
 fn the_level_of_a_data_directory_never_goes_down() {
     let mut config = Config::default();
@@ -350,7 +352,7 @@ fn the_level_of_a_data_directory_never_goes_down() {
     bootstrap.saved(IDENTITY);
     assert_eq!(bootstrap.saved_level(), 0);
     assert!(matches!(bootstrap.save_level(LEVEL), Some(Action::Save(_))));
-    assert_eq!(bootstrap.saved_level(), 0, "it is not durable");
+    assert_eq!(bootstrap.saved_level(), 0, "the new level is not durable yet");
     bootstrap.saved(IDENTITY);
     assert_eq!(bootstrap.saved_level(), LEVEL);
     assert_eq!(bootstrap.save_level(0), None);
@@ -377,11 +379,11 @@ fn in_bft_mode_one_node_that_no_file_lists_takes_part_and_two_do_not() {
     let mut crowded = world(8);
     assert!(!crowded.settle() && crowded.accepted.is_empty());
 
-    // Nor does a node accept members that a proposer has made up, or one node's word that it was added.
+    // A node also ignores a proposal with unlisted members, and a single node's claim that it was added.
     let all: Vec<Facts> = crowded.nodes.iter().map(|node| node.bootstrap.as_ref().unwrap().facts().clone()).collect();
     let first = crowded.nodes[0].bootstrap.as_mut().unwrap();
     let why = first.forming().unwrap().message;
-    assert!(why.contains("lacks 10.0.0.7:7001, 10.0.0.8:7001"), "{why}");
+    assert!(why.contains("does not list 10.0.0.7:7001, 10.0.0.8:7001"), "{why}");
     let members: Vec<Member> = all.into_iter().zip(1..).map(|(facts, id)| Member { id: NodeId(id), facts }).collect();
     let (sender, cluster) = (members[1].facts.clone(), InitialCluster { cluster: RandomId(1), members });
     for message in [Message::Propose(cluster.clone()), Message::Join { cluster, level: LEVEL }] {

@@ -1,17 +1,17 @@
-//! Simulated nodes and their network: messages are lost, late, repeated and out of order, and nodes crash at any moment and start again from
-//! their durable records.
+//! Simulates nodes and their network. Messages are lost, delayed, duplicated and reordered. Nodes crash at any time and
+//! restart from their durable records.
 
 use super::*;
 use mareedb_ipc::wire::view::Forming;
 use std::collections::VecDeque;
 
 pub(super) const STEP_MS: u64 = 20;
-/// For so long a node that has vanished stays found: the lifetime of its last announcement.
+/// The lifetime of an announcement. A node stays discovered for this long after it disappears.
 const FOUND_MS: u64 = 120_000;
 
 pub(super) struct Random(u64);
 impl Random {
-    /// The next pseudo-random number below `bound` (xorshift64*).
+    /// Returns the next pseudo-random number below `bound` (xorshift64*).
     pub(super) fn below(&mut self, bound: u64) -> u64 {
         self.0 ^= self.0 >> 12;
         self.0 ^= self.0 << 25;
@@ -23,33 +23,33 @@ impl Random {
 pub(super) struct Node {
     pub(super) config: Config,
     pub(super) name: String,
-    /// The address that it names.
+    /// The advertised address.
     pub(super) addr: String,
-    /// The address at which it can be dialled.
+    /// The address at which the node is actually reachable.
     pub(super) listens: String,
     pub(super) records: BTreeMap<String, NodeRecord>,
-    /// Records that are being written, in order; a crash loses them.
+    /// Pending writes, in order. A crash discards them.
     pub(super) writing: VecDeque<NodeRecord>,
     pub(super) bootstrap: Option<Bootstrap>,
-    /// The part of the network that it is in: nothing passes between two.
+    /// The node's network segment. No messages pass between segments.
     pub(super) part: usize,
-    /// The nodes that it has discovered, and until when.
+    /// The discovered nodes, with the time at which each announcement expires.
     pub(super) found: BTreeMap<usize, u64>,
 }
 
 pub(super) struct World {
     pub(super) nodes: Vec<Node>,
-    /// Messages on their way: due time, receiver, sender, message.
+    /// Messages in transit, as (delivery time, receiver, sender, message).
     pub(super) in_flight: Vec<(u64, String, Facts, Message)>,
     pub(super) now: u64,
     pub(super) random: Random,
     pub(super) drawn: u128,
     pub(super) loss: u64,
-    /// Percentage of messages that come again later.
+    /// Percentage of messages that are delivered again later.
     pub(super) repeats: u64,
-    /// A planted fault: answers that rest on this record are sent before it is durable.
+    /// A planted fault: responses that depend on this record are sent before it is durable.
     pub(super) early_answers: Option<&'static str>,
-    /// Clusters that were accepted, with the nodes that have ever done so.
+    /// Every accepted proposal, with all nodes that have ever accepted it.
     pub(super) accepted: BTreeMap<RandomId, (InitialCluster, BTreeSet<RandomId>)>,
     pub(super) formed: BTreeMap<RandomId, InitialCluster>,
     pub(super) faults: Vec<String>,
@@ -110,7 +110,8 @@ impl World {
         node.bootstrap = Some(bootstrap.unwrap());
     }
 
-    /// Lets a node propose a cluster of itself and some of the nodes after it, if it may accept one.
+    /// Makes a node propose a cluster of itself and a random subset of the higher-numbered nodes, if it may still
+    /// accept a cluster.
     pub(super) fn propose(&mut self, at: usize) {
         let mut members = Vec::new();
         for other in at..self.nodes.len() {
@@ -140,7 +141,7 @@ impl World {
         node.found.clear();
     }
 
-    /// Nodes that have no peers in their files, and discover each other.
+    /// Creates nodes that use discovery and have no configured peers.
     pub(super) fn discovering(seed: u64, nodes: usize) -> World {
         let mut world = World::new(seed, &vec![Vec::new(); nodes], 3);
         for node in &mut world.nodes {
@@ -149,7 +150,7 @@ impl World {
         world
     }
 
-    /// Lets a node hear the announcements of those that it can reach.
+    /// Delivers the announcements of all reachable nodes to a node.
     fn discover(&mut self, at: usize) {
         let (part, now) = (self.nodes[at].part, self.now);
         let others = self.nodes.iter().enumerate();
@@ -165,11 +166,11 @@ impl World {
         }
     }
 
-    /// Gives a node another address, and corrects it in all configurations.
+    /// Changes a node's address, updates it in every configuration, and stops all nodes.
     pub(super) fn change_addr(&mut self, at: usize, to: String) {
         let from = std::mem::replace(&mut self.nodes[at].listens, to.clone());
         self.nodes[at].addr.clone_from(&to);
-        // Its connections are gone.
+        // Messages from the old address are lost with their connections.
         self.in_flight.retain(|(_, _, sender, _)| sender.addr != from);
         for at in 0..self.nodes.len() {
             self.crash(at);
@@ -184,7 +185,7 @@ impl World {
                 Action::Save(record) => {
                     self.nodes[at].writing.push_back(record.clone());
                     if self.early_answers == Some(record.name.as_str()) {
-                        // The fault: the answer is sent before the record is durable.
+                        // Planted fault: respond before the record is durable.
                         let answers = self.nodes[at].bootstrap.as_mut().unwrap().saved(&record.name);
                         self.act(at, answers);
                         if self.random.below(2) == 0 {
@@ -195,7 +196,7 @@ impl World {
                 }
                 Action::Send(to, message) => {
                     let bootstrap = self.nodes[at].bootstrap.as_ref().unwrap();
-                    // There are no other connections.
+                    // A node has connections only to its targets.
                     if self.random.below(100) >= self.loss && bootstrap.targets().contains(&to) {
                         let due = self.now + self.random.below(4 * STEP_MS);
                         self.in_flight.push((due, to, bootstrap.facts().clone(), message));
@@ -229,8 +230,8 @@ impl World {
         Some(identity.incarnation)
     }
 
-    /// FORM-1: of clusters that share a member at most one has the acceptances of all members, however old they are; and only such a cluster is
-    /// formed.
+    /// Checks FORM-1: among clusters that share a member, at most one has ever been accepted by all of its members, and
+    /// only such a cluster forms.
     pub(super) fn check(&mut self) {
         let is_complete = |(proposal, votes): &&(InitialCluster, BTreeSet<RandomId>)| {
             let mut members = proposal.members.iter();
@@ -251,7 +252,7 @@ impl World {
         for node in &self.nodes {
             if let Some(formed) = node.bootstrap.as_ref().and_then(Bootstrap::formed) {
                 if !complete.contains(&formed) {
-                    let fault = format!("{} is formed without all votes", formed.cluster);
+                    let fault = format!("{} formed although not all members accepted it", formed.cluster);
                     self.faults.push(fault);
                 }
                 self.formed.insert(formed.cluster, formed.clone());
@@ -307,7 +308,8 @@ impl World {
         self.check();
     }
 
-    /// Whether bootstrap is over: each node has formed its cluster, or is a member of none and is left out.
+    /// Returns whether bootstrap has finished: a cluster exists, and every node either has formed its cluster or
+    /// belongs to none.
     pub(super) fn is_settled(&self) -> bool {
         let formed = |at: usize| self.nodes[at].bootstrap.as_ref().and_then(Bootstrap::formed);
         let taken: BTreeSet<RandomId> = (0..self.nodes.len())
@@ -327,12 +329,12 @@ impl World {
         self.nodes.iter().map(forming).collect()
     }
 
-    /// `false`: bootstrap takes too long.
+    /// Calls [`Self::settle_within`] with a limit of 400 steps.
     pub(super) fn settle(&mut self) -> bool {
         self.settle_within(400 * STEP_MS)
     }
 
-    /// `false`: bootstrap takes longer.
+    /// Runs all nodes without message loss or duplication. Returns whether bootstrap finishes within `ms`.
     pub(super) fn settle_within(&mut self, ms: u64) -> bool {
         self.loss = 0;
         self.repeats = 0;

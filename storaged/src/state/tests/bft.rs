@@ -1,11 +1,11 @@
-//! A group in BFT mode: commands of nodes that may lie, and snapshots of senders that may.
+//! Tests a group in BFT mode, where commands and snapshots may come from Byzantine nodes.
 
 use super::*;
 use crate::state::keys;
 use mareedb_ipc::wire::lasting::command::{ClientSignature, MONOTONIC_LEVEL};
 use mareedb_ipc::wire::lasting::tamperlock::{CHAIN_LEVEL, Head};
 
-/// A store whose log has a block.
+/// Creates a store that has applied a block, which puts its group in BFT mode.
 fn store_with_block(dir: &TempDir) -> Store {
     let store = store(dir.path());
     let block = LogEntry { position: LogPosition { term: 1, index: 1 }, body: EntryBody::Block(Bytes::new()) };
@@ -22,7 +22,7 @@ fn run(store: &Store, command: &Command) -> Outcome {
     outcome(store, &entry(index, index + 1, command))
 }
 
-/// Opens a new session of a node.
+/// Opens a new session for a node.
 fn open(store: &Store, node: u64) -> RandomId {
     let (node, id) = (NodeId(node), RandomId(u128::from(next_index(store)) << 64));
     let session = id.owned_by(node);
@@ -46,7 +46,7 @@ fn write_in(store: &Store, session: RandomId, key: Option<&str>, value: &[u8]) -
 fn an_idempotency_key_that_another_node_has_taken_first_changes_nothing_for_its_client() {
     let dir = TempDir::new().unwrap();
     let store = store_with_block(&dir);
-    // It stays a group in BFT mode.
+    // The group stays in BFT mode after a restart.
     store.flush(GROUP).unwrap();
     drop(store);
     let store = Store::open(options(dir.path())).unwrap();
@@ -96,7 +96,7 @@ fn a_snapshot_is_installed_only_with_the_root_that_others_have_computed() {
         late.install_chunk(install, 0, chunk).map(|()| install).map_err(|error| error.to_string())
     };
     let seal = root(&honest, true_one);
-    // It is sound in itself: its digest and its chain fit its pairs.
+    // The forged snapshot is self-consistent: its digest and chain match its contents.
     let chunk = liar.read_snapshot(forged, &[], u32::MAX).unwrap();
     install(&chunk, root(&liar, forged)).unwrap();
     assert!(install(&chunk, seal).unwrap_err().contains("do not have the root"));
@@ -113,7 +113,7 @@ fn a_snapshot_is_installed_only_with_the_root_that_others_have_computed() {
     assert_eq!(get(&late, b"k", None), Some(("true".into(), 2)));
     let past = Some(Revision::from_unix_ms(4));
     assert_eq!(read_all(&honest, past).unwrap().items[0].value, "old");
-    assert!(read_all(&late, past).is_err(), "LIN-2: it has no old versions");
+    assert!(read_all(&late, past).is_err(), "LIN-2: a sealed snapshot contains no old versions");
 }
 
 /// BFT-14
@@ -159,15 +159,15 @@ fn a_signed_write_is_remembered_until_its_ttl_has_also_passed_on_the_wall_clock(
     };
     let first = write_signed(&store, open(&store, 1));
     run(&store, &Command::Raise { level: MONOTONIC_LEVEL });
-    // The wall clock stands nearly still. The short waits end before expired records are removed.
+    // The wall clock barely advances. The short waits end before expired records are removed.
     for wait_ms in [TTL_MS + 1, 5 * TTL_MS, TTL_MS + 1] {
         tick(0, wait_ms);
         assert_eq!(write_signed(&store, open(&store, 1)), first);
     }
     tick(next_index(&store) + TTL_MS, 5 * TTL_MS);
-    assert_eq!(write_signed(&store, open(&store, 1)), first, "the last millisecond");
+    assert_eq!(write_signed(&store, open(&store, 1)), first, "the record should be live in its last millisecond");
     tick(2 * TTL_MS, 5 * TTL_MS);
-    assert_ne!(write_signed(&store, open(&store, 1)), first, "the record is not kept for ever");
+    assert_ne!(write_signed(&store, open(&store, 1)), first, "the record should eventually expire");
 }
 
 /// BFT-11, BFT-19

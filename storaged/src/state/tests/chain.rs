@@ -1,4 +1,4 @@
-//! The chain and seals: the same on all replicas, with proofs that verify, also after pruning.
+//! Tests that chains and seals are identical on all replicas, and that proofs verify even after pruning.
 
 use super::*;
 use mareedb_ipc::wire::lasting::tamperlock::{CHAIN_LEVEL, Head};
@@ -8,7 +8,7 @@ use mareedb_trust::leaf::{Kind, LEAF_BYTES, Leaf, Write, writes_root};
 use mareedb_trust::merkle::{verify_consistency, verify_inclusion};
 use std::ops::Range;
 
-/// The index of leaf 0.
+/// The log index of leaf 0.
 const FIRST: u64 = 2;
 
 fn puts(ops: Vec<Op>) -> Txn {
@@ -19,14 +19,14 @@ fn written(index: u64, txn: Txn) -> LogEntry {
     entry(index, index + 1, &write(index, index, None, txn))
 }
 
-/// A session, a put, the level, then a put with each entry.
+/// Returns entries of a log that opens a session, puts a key, raises the format level, and then puts one key per entry.
 pub(super) fn log(indexes: Range<u64>) -> Vec<LogEntry> {
     let at = |index: u64| match index {
         0 => entry(0, 1, &open_session()),
         FIRST => entry(FIRST, 3, &Command::Raise { level: CHAIN_LEVEL }),
         _ => {
             let key = (index % 50).to_be_bytes();
-            // Some are large.
+            // Every third value is large.
             let value = index.to_be_bytes().repeat(if index.is_multiple_of(3) { 3 } else { 1 });
             written(index, puts(vec![put(&key, &value)]))
         }
@@ -45,10 +45,10 @@ fn head_at(store: &Store, size: u64) -> Result<Head, ChainError> {
     }
 }
 
-/// The leaf of a revision, once its proof has verified.
+/// Returns the leaf of a revision after verifying its inclusion proof.
 fn proved(store: &Store, revision: Revision) -> Result<Leaf, ChainError> {
     let ChainAnswer::Found(leaf) = store.ask_chain(GROUP, ChainQuery::Find { revision })? else {
-        panic!("no leaf");
+        panic!("expected a leaf");
     };
     let Head { size, root } = head(store);
     let answer = store.ask_chain(GROUP, ChainQuery::Inclusion { leaf, size })?;
@@ -98,11 +98,11 @@ fn the_chain_is_the_same_however_a_replica_came_by_its_entries() {
     let early = entry(2, 3, &Command::Seal);
     at_once.apply(GROUP, &log(0..900), u64::MAX).unwrap();
     assert_eq!(outcome(&at_once, &early), Outcome::Unsupported);
-    // Also right at the ends of tiles.
+    // Some restarts fall exactly on tile boundaries.
     for end in [1, 3, 257, 258, 259, 514, 700, 900] {
         restarts.apply(GROUP, &log(0..end), u64::MAX).unwrap();
         restarts.flush(GROUP).unwrap();
-        // This is lost.
+        // These entries are not flushed, so the restart loses them.
         restarts.apply(GROUP, &log(0..900), u64::MAX).unwrap();
         drop(restarts);
         restarts = Store::open(options(dirs[1].path())).unwrap();
@@ -167,7 +167,7 @@ fn whole_tiles_stay_provable_when_their_leaves_are_pruned() {
         store
     };
     let [store, copied] = dirs.each_ref().map(open);
-    // Beyond a hash of level 2.
+    // Add enough leaves to complete a level-2 hash.
     let ticks = (1000..66_000).map(|index| entry(index, index + 1, &Command::Tick));
     let entries: Vec<LogEntry> = log(0..1000).into_iter().chain(ticks).collect();
     store.apply(GROUP, &entries, u64::MAX).unwrap();
@@ -220,7 +220,7 @@ fn a_snapshot_with_another_leaf_or_without_a_hash_is_refused() {
         chunk.entries[at].1 = value.into();
         assert!(!is_taken(&chunk), "{:?}", chunk.entries[at].0);
         let (key, _) = chunk.entries.remove(at);
-        assert_eq!(is_taken(&chunk), key == keys::tile(0, 0), "pruned: {key:?}");
+        assert_eq!(is_taken(&chunk), key == keys::tile(0, 0), "only the first tile may be pruned: {key:?}");
     }
 }
 
@@ -234,16 +234,16 @@ fn a_seal_is_of_the_state_right_after_its_entry() {
     let mut entries = log(0..400);
     entries[300] = entry(300, 301, &Command::Seal);
     goes_on.apply(GROUP, &entries, u64::MAX).unwrap();
-    assert!(goes_on.compute_seals().unwrap(), "it takes several steps");
+    assert!(goes_on.compute_seals().unwrap(), "computing the seal should take several steps");
     goes_on.flush(GROUP).unwrap();
     goes_on.maintain().unwrap();
     assert_eq!(computed_seal(&goes_on), Some(sealed));
-    // What was written before the chain began shows in no leaf.
+    // Writes that predate the chain appear in no leaf.
     entries[1] = written(1, puts(vec![put(b"another key", b"")]));
     other.apply(GROUP, &entries[..300], u64::MAX).unwrap();
     assert_ne!(seal(&other).unwrap().root, sealed.root);
     assert_eq!(head(&other), head(&stops));
     drop(stops);
     let status = store(dirs[0].path()).chain_status(GROUP, None).unwrap();
-    assert_eq!(status.standing.seal, Some(sealed), "it is saved");
+    assert_eq!(status.standing.seal, Some(sealed), "the seal should be durable");
 }

@@ -1,4 +1,4 @@
-//! Tests of concurrent calls, of a full disk, and of what must be removed.
+//! Tests concurrent access, full disks and garbage collection.
 
 use super::*;
 use crate::state::engine::compaction_horizon::Horizon;
@@ -58,7 +58,7 @@ fn readers_see_whole_batches_while_it_is_flushed_merged_and_copied() {
                 while !done.load(Ordering::Acquire) {
                     let persisted = store.flush(GROUP).unwrap();
                     assert!(store.persisted(GROUP).unwrap().last_applied >= persisted.last_applied);
-                    assert!(store.unflushed_bytes() < 1 << 40, "it went below nothing");
+                    assert!(store.unflushed_bytes() < 1 << 40, "the unflushed byte count underflowed");
                     store.maintain().unwrap();
                 }
             });
@@ -94,7 +94,7 @@ fn listeners_are_called_after_each_batch_and_each_installed_snapshot() {
     let seen = Arc::new(AtomicU64::new(0));
     let (last, applying) = (seen.clone(), store.clone());
     store.on_applied(Arc::new(move || {
-        // The entries are applied by then.
+        // The entries have been applied when the listener runs.
         let applied = applying.applied(GROUP).and_then(|meta| meta.last_applied);
         last.store(applied.unwrap().index, Ordering::Release);
     }));
@@ -109,7 +109,8 @@ fn listeners_are_called_after_each_batch_and_each_installed_snapshot() {
     assert_eq!(seen.load(Ordering::Acquire), 2);
 }
 
-/// lsm-tree on a disk that is full while `full` is set. Its next number is reported too high by `ahead`.
+/// An lsm-tree engine with injected faults. The disk is full while `full` is set, and the reported next sequence number
+/// is too high by `ahead`.
 struct Failing {
     lsm: Lsm,
     full: Arc<AtomicBool>,
@@ -247,7 +248,7 @@ fn a_full_disk_loses_nothing_and_is_not_called_persisted() {
 
 #[test]
 fn a_deletion_and_what_it_ended_are_collected_together() {
-    // SM-6: or, between two rounds, a read at a later revision would find what was deleted.
+    // SM-6: otherwise, a read at a later revision could see the deleted value between two collection rounds.
     let dir = TempDir::new().unwrap();
     let store = store_with_rules(dir.path(), |rules| rules.history_ms = 10);
     outcome(&store, &entry(0, 1, &open_session()));
@@ -265,7 +266,7 @@ fn a_deletion_and_what_it_ended_are_collected_together() {
     let (pin, _) = replica.pin();
     let horizon = Revision::from_unix_ms(50);
     let (found, upto) = crate::state::replica::compaction::old_versions::garbage(&pin, Revision(0), horizon).unwrap();
-    assert_eq!(found.len(), 6000, "all of one revision, whatever the limit");
+    assert_eq!(found.len(), 6000, "a revision should be collected completely, regardless of the limit");
     assert_eq!(upto, horizon);
     drop(pin);
     store.maintain().unwrap();
@@ -273,7 +274,7 @@ fn a_deletion_and_what_it_ended_are_collected_together() {
     let (pin, _) = replica.pin();
     let left = pin.range(Bound::Included(b"g".to_vec()), Bound::Unbounded);
     let (left, _) = chunk(left, usize::MAX).unwrap();
-    assert!(left.iter().all(|(key, _)| !matches!(key[0], b'g' | b'h')), "everything behind the horizon is gone");
+    assert!(left.iter().all(|(key, _)| !matches!(key[0], b'g' | b'h')), "all versions before the compaction horizon should be removed");
 }
 
 #[test]
@@ -289,7 +290,7 @@ fn collecting_alone_leaves_nothing_unflushed() {
     store.flush(GROUP).unwrap();
     assert_eq!(store.unflushed_bytes(), 0);
     store.maintain().unwrap();
-    assert!(store.unflushed_bytes() > 0, "old versions were removed");
+    assert!(store.unflushed_bytes() > 0, "old versions should have been removed");
     store.flush(GROUP).unwrap();
     assert_eq!(store.unflushed_bytes(), 0);
 }
@@ -318,7 +319,7 @@ fn idle_snapshots_are_closed_and_old_versions_removed() {
     let meanwhile = churn(&store);
     assert!(store.read_snapshot(snapshot, &[], 1).is_ok());
     store.drop_idle(Duration::from_secs(600));
-    assert!(store.read_snapshot(snapshot, &[], 1).is_ok(), "in use");
+    assert!(store.read_snapshot(snapshot, &[], 1).is_ok(), "a recently used snapshot should stay open");
     let install = RandomId(3);
     store.begin_install(GROUP, install).unwrap();
     store.drop_idle(Duration::ZERO);

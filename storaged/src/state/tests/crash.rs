@@ -1,5 +1,6 @@
-//! Opens the store over images that a crash may leave. An image is a copy of the directory between two steps, or a mix of the files from
-//! before and after a step in which the one file that decides (the tree's `current`, the store's `manifest`) is the old one.
+//! Tests recovery from disk images that a crash could leave. An image is either a copy of the directory between two
+//! steps, or a mix of the files from before and after a step. In a mix, the file that commits the step (the tree's
+//! `current` or the store's `manifest`) is still the old one.
 
 use super::*;
 
@@ -22,7 +23,8 @@ fn image(of: &Path) -> TempDir {
     image
 }
 
-/// All files of `before`, and of `after` only those that are new: a crash before the file that decides was replaced.
+/// Returns an image with all files of `before` and the new files of `after`. This simulates a crash just before the
+/// step is committed.
 fn halfway(before: &Path, after: &Path) -> TempDir {
     let image = image(before);
     copy_dir(after, image.path(), false);
@@ -67,7 +69,8 @@ impl Scene {
         self.add(&write(number, number.saturating_sub(2), idempotency, txn));
     }
 
-    /// Checks that a store over the image has applied `applied`, durably, and gets to the same state with the rest of the log.
+    /// Checks that a store opened on `image` has durably applied `applied`, and reaches the expected state by replaying
+    /// the rest of the log.
     fn check_image(&self, image: &Path, applied: &SnapshotMeta, what: &str) {
         let again = Store::open(options(image)).unwrap_or_else(|error| panic!("{what}: {error}"));
         assert_eq!(again.applied(GROUP).as_ref(), Some(applied), "{what}");
@@ -78,7 +81,7 @@ impl Scene {
         }
         again.apply(GROUP, &self.log[from..], u64::MAX).unwrap();
         assert_eq!(again.digest(GROUP).as_ref(), self.digests.last(), "DET-1: {what}");
-        // And it can be flushed and merged.
+        // The recovered store can also be flushed and compacted.
         again.flush(GROUP).unwrap();
         again.maintain().unwrap();
         assert_eq!(again.persisted(GROUP), self.store.applied(GROUP), "{what}");
@@ -101,9 +104,9 @@ fn after_a_crash_in_a_flush_or_a_merge_the_log_restores_the_state() {
         scene.check_image(image(scene.dir.path()).path(), &flushed, "after a flush");
         let before = image(scene.dir.path());
         scene.store.maintain().unwrap();
-        let what = format!("in the middle of merge {round}");
+        let what = format!("in the middle of compaction {round}");
         scene.check_image(halfway(before.path(), scene.dir.path()).path(), &flushed, &what);
-        scene.check_image(image(scene.dir.path()).path(), &flushed, "after a merge");
+        scene.check_image(image(scene.dir.path()).path(), &flushed, "after a compaction");
     }
 }
 
@@ -119,18 +122,18 @@ fn after_a_crash_in_an_installation_the_old_or_the_new_state_is_there() {
     target.apply(GROUP, &scene.log[..5], u64::MAX).and_then(|_| target.flush(GROUP)).unwrap();
     let old = target.applied(GROUP).unwrap();
     let (snapshot, meta) = scene.store.open_snapshot(GROUP).unwrap();
-    // The state goes on while the snapshot is read.
+    // The source keeps changing while the snapshot is open.
     scene.write();
     scene.store.flush(GROUP).unwrap();
     scene.store.maintain().unwrap();
     let install = RandomId(1);
     target.begin_install(GROUP, install).unwrap();
-    scene.check_image(image(behind.path()).path(), &old, "begun");
+    scene.check_image(image(behind.path()).path(), &old, "started");
     let mut cursor = Bytes::new();
     for number in 0.. {
         let chunk = scene.store.read_snapshot(snapshot, &cursor, 300).unwrap();
         target.install_chunk(install, number, &chunk).unwrap();
-        scene.check_image(image(behind.path()).path(), &old, "a chunk is taken");
+        scene.check_image(image(behind.path()).path(), &old, "after a chunk");
         match chunk.next {
             Some(next) => cursor = next,
             None => break,
@@ -138,9 +141,9 @@ fn after_a_crash_in_an_installation_the_old_or_the_new_state_is_there() {
     }
     let before = image(behind.path());
     target.finish_install(GROUP, install, &meta).unwrap();
-    scene.check_image(halfway(before.path(), behind.path()).path(), &old, "all but the manifest");
+    scene.check_image(halfway(before.path(), behind.path()).path(), &old, "before the manifest is written");
     std::fs::copy(behind.path().join("manifest"), before.path().join("manifest.new")).unwrap();
-    scene.check_image(before.path(), &old, "a new manifest that was not renamed");
+    scene.check_image(before.path(), &old, "before the new manifest is renamed");
     scene.check_image(image(behind.path()).path(), &meta, "installed");
     // Replaced trees are removed.
     drop(target);
@@ -172,10 +175,10 @@ fn a_snapshot_that_is_installed_again_undoes_nothing_and_returns_a_durable_posit
     target.begin_install(GROUP, install).unwrap();
     target.install_chunk(install, 0, &old_chunk).unwrap();
     let durable = target.finish_install(GROUP, install, &old_meta).unwrap();
-    assert_eq!(target.digest(GROUP).as_ref(), scene.digests.last(), "nothing is undone");
+    assert_eq!(target.digest(GROUP).as_ref(), scene.digests.last(), "the old snapshot should not undo later entries");
     drop(target);
     let again = Store::open(options(dir.path())).unwrap();
-    assert!(again.applied(GROUP).unwrap().last_applied >= durable.last_applied, "the log is purged up to there");
+    assert!(again.applied(GROUP).unwrap().last_applied >= durable.last_applied, "the returned position must be durable, because the log is purged up to it");
 }
 
 #[test]
@@ -192,7 +195,7 @@ fn damage_is_an_error_and_no_empty_state() {
         match Store::open(options(image.path())) {
             Err(StoreError::Damaged(why)) => why,
             Err(other) => panic!("{other}"),
-            Ok(_) => panic!("it opens"),
+            Ok(_) => panic!("a damaged store should not open"),
         }
     };
     let tree = |dir: &Path| dir.join("tree-0");
@@ -221,7 +224,7 @@ fn damage_is_an_error_and_no_empty_state() {
     });
 }
 
-/// A read that finds damage only returns an error. The store keeps the damage, by which the process ends.
+/// A read that detects damage only returns an error. The store records the damage, which later makes the process exit.
 #[test]
 fn damage_that_a_read_finds_is_kept_with_its_file() {
     let mut scene = Scene::new();
@@ -248,7 +251,7 @@ fn damage_that_a_read_finds_is_kept_with_its_file() {
         query: Query::Get { key: Bytes::from_static(b"k\x01"), revision: None },
     };
     let Err(ReadError::Storage(text)) = again.read(&request) else {
-        panic!("it is read");
+        panic!("the read should fail with a storage error");
     };
     assert!(text.contains(&*table.to_string_lossy()), "{text}");
     let damage = again.damage().unwrap();
@@ -281,7 +284,7 @@ fn a_snapshot_that_cannot_be_installed_leaves_no_files() {
     target.begin_install(GROUP, install).unwrap();
     target.install_chunk(install, 0, &chunk).unwrap();
     assert_eq!(trees(), 2);
-    // No manifest can be written.
+    // A directory at this path makes writing the manifest fail.
     let new = dir.path().join("manifest.new");
     std::fs::create_dir(&new).unwrap();
     let failed = target.finish_install(GROUP, install, &meta);

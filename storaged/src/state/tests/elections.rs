@@ -1,4 +1,4 @@
-//! Tests that the last elections are kept.
+//! Tests that the most recent elections are retained.
 
 use super::*;
 use crate::state::apply::elections::ELECTIONS_MAX;

@@ -1,4 +1,4 @@
-//! Pins the bytes of the values in a tree, and of snapshots, as every version since 5eb6252 writes and reads them.
+//! Pins the encoding of tree values and snapshots, as written and read by every version since 5eb6252.
 
 use super::super::chain::Chain;
 use super::*;
@@ -85,7 +85,7 @@ fn the_state_record_has_the_bytes_that_it_always_had() {
     let bytes = hex("04 85038a8e  01 02 09  01 02 03 016d  05 06 07 01 00 0a 0b  00 01 02 03 04  00  01 06 04  02 01");
     assert_eq!(state.encode(), bytes);
     assert_eq!(StateRecord::decode(&bytes).unwrap(), state);
-    // 0.2.0
+    // The format of release 0.2.0.
     state.level = 1;
     let mut bytes =
         hex("05 00000000  01 02 09  01 02 03 016d  05 06 07 01 00 0a 0b  00 01 02 03 04  00  01 06 04  02 01  01");
@@ -93,7 +93,7 @@ fn the_state_record_has_the_bytes_that_it_always_had() {
     bytes[1..5].copy_from_slice(&sum.to_le_bytes());
     assert_eq!(state.encode(), bytes);
     assert_eq!(StateRecord::decode(&bytes).unwrap(), state);
-    // With a chain of two leaves, and a seal.
+    // Level 2, with a chain of two leaves and a seal.
     state.level = 2;
     assert!(StateRecord::decode(&state.encode()).is_err(), "TL-1");
     let mut chain = Chain::begin(8, Revision(4));
@@ -179,7 +179,7 @@ fn a_state_of_a_newer_version_is_no_damage() {
     assert!(matches!(StateRecord::decode(&bytes), Err(StoreError::Damaged(_))));
 }
 
-/// Each kind of pair: versions of a key, a session with an outcome, an idempotency key, an election.
+/// Covers each kind of record: key versions, a session with an outcome, an idempotency key and an election.
 #[test]
 fn a_snapshot_has_the_bytes_that_it_always_had() {
     let dir = TempDir::new().unwrap();
@@ -218,7 +218,7 @@ fn a_snapshot_has_the_bytes_that_it_always_had() {
     assert_eq!(pairs, expected);
 }
 
-/// Superseded versions above level 0: a large one, a small one, and the last one of a deleted key.
+/// Covers superseded versions above level 0: a large one, a small one, and the last version of a deleted key.
 #[test]
 fn a_snapshot_above_level_0_has_the_bytes_that_it_always_had() {
     let dir = TempDir::new().unwrap();
@@ -250,7 +250,7 @@ fn a_snapshot_above_level_0_has_the_bytes_that_it_always_had() {
     assert_eq!(pairs.collect::<Vec<_>>(), expected);
 }
 
-/// A lease, a key that has it in place of a TTL, and a key with a TTL, under a retained prefix.
+/// Covers a retained prefix, a lease, a key whose TTL was replaced by that lease, and a key with a TTL.
 #[test]
 fn a_snapshot_of_level_3_has_the_bytes_that_it_always_had() {
     let dir = TempDir::new().unwrap();

@@ -1,4 +1,5 @@
-//! The level of a group: raised by an entry, kept over restarts and in snapshots, and the same on all replicas.
+//! Tests that a group's format level is raised by a log entry, survives restarts and snapshots, and is the same on all
+//! replicas.
 
 use super::*;
 use crate::exit::Ended;
@@ -20,10 +21,10 @@ fn a_level_stays_and_never_falls() {
     for entry in &entries[1..3] {
         assert_eq!(outcome(&applies, entry), Outcome::Raised { level: LEVEL });
     }
-    // Applied already: who asks again gets the same.
+    // Applying the entry again returns the same outcome.
     assert_eq!(outcome(&applies, &entries[2]), Outcome::Raised { level: LEVEL });
     outcome(&applies, &entries[3]);
-    // DET-1: whether a replica was restarted behind the entry, or has got a snapshot.
+    // DET-1: the digest is the same after a restart and after installing a snapshot.
     restarts.apply(GROUP, &entries[..2], 0).unwrap();
     restarts.flush(GROUP).unwrap();
     drop(restarts);
@@ -49,19 +50,20 @@ fn a_replica_that_knows_no_such_level_ends_and_says_why() {
     for entry in [&newer, &unknown] {
         let error = store.apply(GROUP, std::slice::from_ref(entry), 0);
         let Ended::Failed(exit, why) = Ended::from(error.unwrap_err()) else {
-            panic!("it goes on");
+            panic!("the process should exit with a failure");
         };
         assert_eq!(exit, ExitCode::NewerData, "{why}");
         assert!(why.contains("written by a newer version"), "{why}");
     }
     assert_eq!(store.digest(GROUP), before);
-    // Damage is something else.
+    // A malformed command of a known type is reported as damage instead.
     newer.body = EntryBody::Normal(Stamp::at(Revision(9)).on(&[1, 2]));
     let error = store.apply(GROUP, &[newer], 0).unwrap_err();
     assert!(matches!(error, StoreError::Damaged(_)), "{error}");
 }
 
-/// Its other pairs may be of kinds that this version takes for damage, and the leader would send it again and again.
+/// The snapshot may contain record types that this version would mistake for damage, and the leader would resend it
+/// indefinitely.
 #[test]
 fn a_snapshot_of_a_newer_level_ends_the_process_and_says_why() {
     let dir = TempDir::new().unwrap();
@@ -76,7 +78,7 @@ fn a_snapshot_of_a_newer_level_ends_the_process_and_says_why() {
     let error = store.install_chunk(install, 0, &chunk).unwrap_err();
     assert!(matches!(error, StoreError::Newer(_)), "{error}");
     let Some(Ended::Failed(exit, why)) = store.damage().map(Ended::from) else {
-        panic!("it goes on");
+        panic!("the process should exit with a failure");
     };
     assert_eq!(exit, ExitCode::NewerData, "{why}");
 }

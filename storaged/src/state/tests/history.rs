@@ -1,4 +1,5 @@
-//! SM-6: superseded versions go when no read can ask for them, and none shows again, whatever merges drop first and whenever a crash comes.
+//! Tests SM-6: superseded versions are removed once they are no longer readable. They never reappear, regardless of
+//! compaction order and crashes.
 
 use super::*;
 use crate::state::engine::compaction_horizon::Horizon;
@@ -10,9 +11,9 @@ use std::ops::Bound;
 use std::sync::Arc;
 
 const HISTORY_MS: u32 = 1_000;
-/// After so many flushes the engine merges.
+/// The number of flushes that triggers a compaction.
 const FLUSHES: usize = 4;
-/// A value that is kept in a file of its own kind.
+/// A value large enough to be stored in a value file.
 const LARGE: &[u8] = &[7; 30];
 const SMALL: &[u8] = b"small";
 
@@ -61,13 +62,13 @@ impl Fixture {
         self.write(Op::Delete { key: Bytes::from_static(b"k") })
     }
 
-    /// No revision up to now can be read after it.
+    /// Advances logged time until all existing revisions have left the retention period. Returns the new revision.
     fn let_history_pass(&mut self) -> Revision {
         let ticks = (0..4).map(|_| self.apply(HISTORY_MS, &Command::Tick));
         ticks.last().unwrap()
     }
 
-    /// Flushes so often that the next maintenance merges all files.
+    /// Flushes often enough that the next maintenance pass compacts all files.
     fn flush(&mut self) {
         for _ in 0..FLUSHES {
             self.apply(0, &Command::Tick);
@@ -75,9 +76,9 @@ impl Fixture {
         }
     }
 
-    /// Leaves what is on disk.
+    /// Reopens the store, which discards all unflushed state.
     fn crash(&mut self) {
-        // Nothing of it is left when the next one is opened.
+        // Drop the old store before reopening its directory.
         self.store = open(TempDir::new().unwrap().path());
         self.store = open(self.dir.path());
     }
@@ -86,7 +87,7 @@ impl Fixture {
         get(&self.store, b"k", Some(at)).map(|(value, _)| value)
     }
 
-    /// How many pairs of superseded versions the tree has.
+    /// Counts the tree's records for superseded versions.
     fn history(&self) -> usize {
         let replica = self.store.replica(GROUP).unwrap();
         let (pin, _) = replica.pin();
@@ -110,11 +111,11 @@ fn superseded_versions_go_with_a_merge_and_without_a_removal() {
     of.flush();
     assert_eq!(of.store.unflushed_bytes(), 0);
     of.store.maintain().unwrap();
-    assert_eq!(of.store.unflushed_bytes(), 0, "nothing is written for that");
+    assert_eq!(of.store.unflushed_bytes(), 0, "dropping old versions should not write tombstones");
     assert_eq!(of.history(), 0);
 }
 
-/// A tree that is written no more is merged no more, either.
+/// Space must be reclaimed even when no further writes trigger a compaction.
 #[test]
 fn a_burst_gives_its_room_back_when_it_is_over() {
     let mut of = Fixture::new(1);
@@ -132,10 +133,11 @@ fn a_burst_gives_its_room_back_when_it_is_over() {
     of.store.flush(GROUP).unwrap();
     assert!(of.store.maintain().unwrap());
     assert_eq!(of.history(), 0);
-    assert!(!of.store.maintain().unwrap(), "once is enough");
+    assert!(!of.store.maintain().unwrap(), "one compaction should be enough");
 }
 
-/// The log is applied anew from the last flush on, and what could be read then can be read again.
+/// After a crash, the log is replayed from the last flush, so revisions that were readable at that flush become
+/// readable again.
 #[test]
 fn a_merge_drops_nothing_that_can_be_read_after_a_crash() {
     let mut of = Fixture::new(1);
@@ -150,7 +152,8 @@ fn a_merge_drops_nothing_that_can_be_read_after_a_crash() {
     assert_eq!(of.get(deleted), None);
 }
 
-/// One that is large or from level 0 does not say when it ended: the small one behind it does, until the other one is gone on disk, too.
+/// A large or level-0 version does not record when it was superseded. The small version that follows it must hide it
+/// until its removal is durable.
 #[test]
 fn no_version_shows_again_because_a_newer_one_was_dropped_before_it() {
     for (level, value) in [(0, SMALL), (0, LARGE), (1, LARGE)] {
@@ -162,7 +165,7 @@ fn no_version_shows_again_because_a_newer_one_was_dropped_before_it() {
         of.delete();
         let last = of.let_history_pass();
         of.flush();
-        // Removes the older ones, which a crash undoes, and merges.
+        // Maintenance removes the older versions and compacts. The crash undoes the removals.
         of.store.maintain().unwrap();
         of.store.maintain().unwrap();
         assert_eq!(of.get(last), None);
@@ -187,7 +190,7 @@ fn a_key_that_is_made_anew_has_its_past() {
     }
     of.flush();
     of.store.maintain().unwrap();
-    // A copy has the same.
+    // A replica created from a snapshot has the same history.
     let dir = TempDir::new().unwrap();
     let other = open(dir.path());
     let range = KeyRange::whole();
@@ -204,7 +207,7 @@ fn a_key_that_is_made_anew_has_its_past() {
     }
 }
 
-/// Merges may never come to them in the last level.
+/// Regular compactions may never reach such tables in the last level.
 #[test]
 fn a_table_that_has_nothing_but_expired_versions_is_dropped() {
     let dir = TempDir::new().unwrap();
@@ -227,7 +230,7 @@ fn a_table_that_has_nothing_but_expired_versions_is_dropped() {
     let behind = |number| Horizon { revision: Revision(3), number };
     table(&[(&older(b"a"), true), (&older(b"c"), true)]);
     let next = lsm.take_number();
-    // That batch may have superseded others.
+    // The table's batch may have superseded other versions, so the table must stay.
     lsm.set_horizon(behind(next - 2));
     lsm.compact(0).unwrap();
     assert_eq!((tables(), lsm.more_expired(behind(next - 2))), (1, 0));
@@ -235,10 +238,10 @@ fn a_table_that_has_nothing_but_expired_versions_is_dropped() {
     lsm.set_horizon(behind(next));
     assert!(lsm.compact(0).unwrap());
     assert_eq!(tables(), 0);
-    // A read that began before still has it.
+    // A read that started earlier still sees the table.
     assert!(get(&older(b"a"), next).is_some());
     assert!(get(&older(b"a"), lsm.next_number() + 1).is_none());
-    // With this tombstone a removed pair would come back.
+    // Dropping this tombstone would resurrect a removed key.
     let removed = keys::history(b"b", Revision(1));
     table(&[(b"d", true), (&removed, true)]);
     table(&[(&removed, false)]);
@@ -249,12 +252,12 @@ fn a_table_that_has_nothing_but_expired_versions_is_dropped() {
     assert!(get(&removed, lsm.next_number()).is_none());
 }
 
-/// SM-6, with reads of the past while versions are collected, flushed and merged.
+/// SM-6: historical reads run concurrently with garbage collection, flushes and compactions.
 #[test]
 fn the_past_is_the_same_while_it_is_collected() {
     use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
     let mut of = Fixture::new(1);
-    // For each revision what the keys had.
+    // `past` records the values of all keys at each revision.
     const KEYS: u64 = 7;
     type Moment = Vec<Option<Bytes>>;
     let past: parking_lot::RwLock<Vec<(Revision, Moment)>> = parking_lot::RwLock::new(Vec::new());

@@ -1,4 +1,4 @@
-//! Any invalid snapshot is refused with an error, and leaves the state as it was.
+//! Tests that invalid snapshots are rejected with an error and leave the state unchanged.
 
 use super::*;
 use crate::state::keys;
@@ -57,7 +57,7 @@ fn a_snapshot_is_whole_and_untouched_or_it_is_refused() {
         let mut longer = entries.clone();
         // One byte would be a valid signature expiry in an empty `e` pair.
         longer[at].1 = [&entries[at].1[..], b"xx"].concat().into();
-        refused(&longer, &format!("{name} with more"));
+        refused(&longer, &format!("{name} with trailing bytes"));
     }
     let mut turned = entries.clone();
     turned.swap(0, 1);
@@ -93,7 +93,7 @@ fn a_snapshot_of_keys_outside_the_range_is_refused() {
     assert!(install(&target, &entries, &meta).is_err());
 }
 
-/// Changes the state record of a snapshot, with the right checksum.
+/// Modifies a snapshot's state record and updates its checksum.
 pub(super) fn change_state(entries: &mut [(Bytes, Bytes)], change: impl FnOnce(&mut StateRecord)) {
     let pair = entries.iter_mut().find(|(key, _)| key[..] == *keys::STATE_RECORD).unwrap();
     let mut state = StateRecord::decode(&pair.1).unwrap();
@@ -156,7 +156,7 @@ proptest! {
             entries.iter().filter(|(key, _)| key.first().is_some_and(|_| is_checked(key))).cloned().collect()
         };
         match install(&target, &entries, &meta) {
-            // Only history and expiry keys are not part of the digest.
+            // The digest covers everything except history and expiry keys.
             Ok(()) => prop_assert_eq!(counted(&entries), counted(&whole)),
             Err(error) => prop_assert!(matches!(error, StoreError::Refused(_) | StoreError::Damaged(_)), "{}", error),
         }

@@ -1,4 +1,4 @@
-//! Tests of limits: of requests and outcomes, and of how long sessions and idempotency keys are kept.
+//! Tests the size limits of requests and outcomes, and the retention of sessions and idempotency keys.
 
 use super::*;
 use crate::state::keys::{BOUND_BYTES_MAX, KEY_BYTES_MAX};
@@ -63,7 +63,7 @@ fn a_key_repeated_through_another_session_gets_the_first_outcome() {
 #[test]
 fn no_idempotency_key_expires_early_and_a_new_one_is_refused_only_if_all_are_live() {
     let mut writer = Writer::new();
-    // All used at the same time, so that they expire at once. The limit is 20.
+    // Use all keys at the same time, so that they expire together. The limit is 20.
     for number in 0..20 {
         let name = format!("key-{number}");
         let done = writer.write(10, keyed(&name, 1), txn(vec![put(b"k", b"v")]));
@@ -71,20 +71,20 @@ fn no_idempotency_key_expires_early_and_a_new_one_is_refused_only_if_all_are_liv
     }
     let more = |writer: &mut Writer, ms: u64, name: &str| writer.write(ms, keyed(name, 1), txn(vec![put(b"k", b"v")]));
     assert_eq!(more(&mut writer, 10 + TTL_MS, "more"), Outcome::IdempotencyKeysExhausted);
-    // Live to the last millisecond.
+    // The keys are still live in the last millisecond of their TTL.
     for number in 0..20 {
         let first = more(&mut writer, 10 + TTL_MS, &format!("key-{number}"));
         let Outcome::Done(done) = first else {
             panic!("{first:?}");
         };
-        assert!(done.revision < Revision::from_unix_ms(11), "the first one");
+        assert!(done.revision < Revision::from_unix_ms(11), "a retry should return the original outcome");
     }
     for number in 0..20 {
         let new = more(&mut writer, 11 + TTL_MS, &format!("key-{number}"));
         let Outcome::Done(done) = new else {
             panic!("{new:?}");
         };
-        assert!(done.revision > Revision::from_unix_ms(10 + TTL_MS), "expired counts as new");
+        assert!(done.revision > Revision::from_unix_ms(10 + TTL_MS), "an expired key should be treated as new");
     }
     assert_eq!(more(&mut writer, 11 + TTL_MS, "more"), Outcome::IdempotencyKeysExhausted);
 }
@@ -94,13 +94,14 @@ fn no_wall_clock_that_jumps_lets_a_repeat_take_effect_again() {
     // ONCE-1
     let mut writer = Writer::new();
     let first = writer.write(2, keyed("a", 1), txn(vec![put(b"k", b"1")]));
-    // A leader whose clock is days ahead, then one whose clock is not: revisions follow the clock, logged time does not.
+    // Alternate between leaders whose wall clocks are far ahead and correct. Revisions follow the wall clock, but
+    // logged time does not.
     for ms in [9 * TTL_MS, 2, 1 << 40, 3] {
         writer.ms = ms;
         let again = writer.write(ms, keyed("a", 1), txn(vec![put(b"k", b"2")]));
         assert_eq!(again, first);
     }
-    // It expires by logged time, whatever the wall clock says.
+    // The key expires by logged time, regardless of the wall clock.
     writer.ms = 3;
     writer.command(4 + TTL_MS, &Command::Tick);
     let new = writer.write(4 + TTL_MS, keyed("a", 1), txn(vec![put(b"k", b"3")]));
@@ -114,7 +115,7 @@ fn numbers_that_contradict_themselves_are_refused() {
     let mut ask = |sequence, low_water| writer.command(5, &write(sequence, low_water, None, done.clone()));
     assert_eq!(ask(0, 0), Outcome::BelowLowWater);
     assert_eq!(ask(3, 7), Outcome::BelowLowWater);
-    assert!(matches!(ask(3, 3), Outcome::Done(_)), "7 was not believed");
+    assert!(matches!(ask(3, 3), Outcome::Done(_)), "the invalid low-water mark 7 should have been ignored");
     assert_eq!(ask(u64::MAX - 1, u64::MAX), Outcome::BelowLowWater);
     assert!(matches!(ask(u64::MAX, u64::MAX), Outcome::Done(_)));
     assert_eq!(ask(3, 3), Outcome::BelowLowWater);
@@ -157,17 +158,17 @@ fn an_outcome_that_is_too_large_rolls_back_the_whole_transaction() {
             Op::Range { start: Bytes::new(), end: Bytes::new(), limit: 10 },
         ]),
     );
-    // DET-1: the text is in the digest, so that it never changes.
+    // DET-1: this text is part of the digest, so it must never change.
     let message = "the transaction reads more than 1638400 bytes: nothing of it was done";
     assert_eq!(refused, Outcome::Invalid { message: message.to_owned() });
     assert_eq!(quota(&writer), before, "SM-5");
     assert_eq!(get(&writer.store, b"new", None), None);
     assert_eq!(get(&writer.store, b"a2", None), None);
     assert_eq!(get(&writer.store, b"a", None), Some((Bytes::from(large.clone()), 1)));
-    // It had no effect, so that the same key may be tried again.
+    // The transaction had no effect, so its idempotency key can be reused.
     let done = writer.write(4, keyed("key", 2), txn(vec![Op::Get { key: key(b"a") }]));
     assert!(matches!(done, Outcome::Done(_)), "{done:?}");
-    // A range alone is cut, not refused.
+    // A single range read is truncated instead of rejected.
     let range = Op::Range { start: Bytes::new(), end: Bytes::new(), limit: u32::MAX };
     let writes: Vec<Op> = (0..5u8).map(|number| put(&[b'c', number], &large[..300 << 10])).collect();
     writer.write(5, None, txn(writes));
@@ -176,7 +177,7 @@ fn an_outcome_that_is_too_large_rolls_back_the_whole_transaction() {
         other => other,
     };
     let Outcome::Done(done) = writer.write(6, None, txn(vec![start(b"c")])) else {
-        panic!("a range is cut");
+        panic!("the range should be truncated, not rejected");
     };
     let [OpResult::Range { items, more }] = &done.results[..] else {
         panic!("{:?}", done.results.len());
@@ -208,12 +209,12 @@ fn a_rollback_keeps_the_changes_of_earlier_entries_in_the_batch() {
     assert_eq!(get(&writer.store, b"k", None), one);
     assert_eq!(get(&writer.store, b"gone", None), one);
     assert_eq!(get(&writer.store, b"new", None), None);
-    // A receiver of the snapshot counts digest and bytes anew.
+    // The snapshot's receiver recomputes the digest and the byte count.
     let dir = TempDir::new().unwrap();
     copy(&writer.store, &store(dir.path()));
 }
 
-/// It is carried out without a savepoint.
+/// A write-only transaction runs without a savepoint, so its outcome must always fit.
 #[test]
 fn the_outcome_of_the_largest_transaction_that_only_writes_is_small_enough() {
     let mut writer = Writer::new();
@@ -228,7 +229,7 @@ fn a_transaction_beyond_the_limits_is_invalid_and_changes_nothing() {
     let get_of = |key: Bytes| Op::Get { key };
     let long = Bytes::from(vec![0u8; 40_000]);
     let too_long = "a key of 40000 bytes, 1 to 32000";
-    // DET-1: the texts are in the digest, so that they never change.
+    // DET-1: these texts are part of the digest, so they must never change.
     let bad = [
         (txn(vec![put(b"", b"v")]), "a key of 0 bytes, 1 to 32000"),
         (txn(vec![put(&long, b"v")]), too_long),
@@ -260,7 +261,8 @@ fn a_transaction_beyond_the_limits_is_invalid_and_changes_nothing() {
         assert_eq!(outcome, invalid(message));
     }
     assert_eq!(get(&writer.store, b"k", None), None);
-    // The longest key, of bytes that escaping doubles: written, overwritten, deleted and collected.
+    // Write, overwrite, delete and garbage-collect a maximum-length key whose bytes all need escaping, which doubles
+    // its size.
     let longest = vec![0u8; 32_000];
     for value in [b"1", b"2"] {
         writer.write(4, None, txn(vec![put(&longest, value)]));
@@ -272,13 +274,13 @@ fn a_transaction_beyond_the_limits_is_invalid_and_changes_nothing() {
     assert_eq!(get(&writer.store, &longest, None), None);
 }
 
-/// With a longer one the engine would panic, and again in the restarted process, which gets the read again.
+/// An oversized key would make the engine panic, and panic again when the read is redelivered after the restart.
 #[test]
 fn a_read_with_too_long_a_key_or_bound_is_refused() {
     let mut writer = Writer::new();
     let longest = vec![0u8; KEY_BYTES_MAX];
     let Outcome::Done(done) = writer.write(1, None, txn(vec![put(&longest, b"v")])) else {
-        panic!("not done");
+        panic!("the write should succeed");
     };
     writer.write(2, None, txn(vec![put(&longest, b"w")]));
     let read = |query| writer.store.read(&ReadRequest { group: GROUP, epoch: 1, min_index: 0, query });
@@ -310,7 +312,7 @@ fn a_read_with_too_long_a_key_or_bound_is_refused() {
     assert!(matches!(result, Err(StoreError::Refused(_))));
 }
 
-/// A replica takes every key that a gateway may be configured to take.
+/// A replica accepts every key that a gateway can be configured to accept.
 #[test]
 fn no_configuration_allows_a_longer_key_than_the_state_machine() {
     let text = |bytes: usize| format!("[limits]\nkey_bytes_max = {bytes}\n");
@@ -325,7 +327,7 @@ fn a_proposed_revision_never_goes_back_and_never_overflows() {
     let mut last = Revision(0);
     for ms in [100, 5, 5, 200, 1] {
         let Outcome::Done(done) = writer.write(ms, None, txn(vec![put(b"k", b"v")])) else {
-            panic!("not done");
+            panic!("the write should succeed");
         };
         assert!(done.revision > last && done.revision >= Revision::from_unix_ms(ms));
         last = done.revision;

@@ -1,4 +1,5 @@
-//! Tests the store against a model, and against itself: flushed, restarted, collected, copied.
+//! Tests the store against a model, and checks that flushes, restarts, garbage collection and snapshots preserve its
+//! state.
 
 use super::*;
 use bytes::Bytes;
@@ -81,12 +82,12 @@ fn read_all(store: &Store, revision: Option<Revision>) -> Result<ReadResponse, R
     })
 }
 
-/// An entry at `ms` of the wall clock, without logged time since the last one.
+/// Returns an entry at wall-clock time `ms` that does not advance logged time.
 fn entry(index: u64, ms: u64, command: &Command) -> LogEntry {
     later(index, ms, 0, command)
 }
 
-/// An entry at `ms` of the wall clock, with so much logged time since the one before.
+/// Returns an entry at wall-clock time `ms` that advances logged time by `elapsed_ms`.
 fn later(index: u64, ms: u64, elapsed_ms: u32, command: &Command) -> LogEntry {
     let stamp = Stamp { revision: Revision::from_unix_ms(ms), elapsed_ms };
     LogEntry { position: LogPosition { term: 1, index }, body: EntryBody::Normal(stamp.on(&encode_command(command))) }
@@ -122,7 +123,7 @@ fn get(store: &Store, key: &[u8], revision: Option<Revision>) -> Option<(Bytes, 
 }
 
 fn key(number: u8) -> Vec<u8> {
-    // With zero bytes, and some are prefixes of others: for that keys are escaped.
+    // Zero bytes, and keys that are prefixes of other keys, exercise key escaping.
     vec![0; usize::from(number % 3) + 1].into_iter().chain([number / 3]).collect()
 }
 
@@ -134,7 +135,7 @@ fn copy(from: &Store, to: &Store) {
     for number in 0.. {
         let chunk = from.read_snapshot(snapshot, &cursor, 200).unwrap();
         to.install_chunk(install, number, &chunk).unwrap();
-        // A chunk that comes twice changes nothing.
+        // A duplicate chunk has no effect.
         to.install_chunk(install, number, &chunk).unwrap();
         match chunk.next {
             Some(next) => cursor = next,
@@ -143,7 +144,7 @@ fn copy(from: &Store, to: &Store) {
     }
     from.close_snapshot(snapshot);
     assert_eq!(to.finish_install(GROUP, install, &meta).unwrap(), meta);
-    assert_eq!(to.finish_install(GROUP, install, &meta).unwrap(), meta, "repeating changes nothing");
+    assert_eq!(to.finish_install(GROUP, install, &meta).unwrap(), meta, "finishing an installation should be idempotent");
 }
 
 #[test]
@@ -172,7 +173,7 @@ fn a_session_that_nobody_uses_expires_by_logged_time() {
     outcome(&store, &entry(1, 2, &write(1, 1, None, Txn::default())));
     assert_eq!(outcome(&store, &later(2, 50, 48, &Command::Tick)), Outcome::Ticked);
     assert!(matches!(outcome(&store, &later(3, 60, 10, &write(2, 1, None, Txn::default()))), Outcome::Done(_)));
-    // ONCE-1: a wall clock that jumps ends nothing.
+    // ONCE-1: a wall-clock jump does not expire the session.
     assert_eq!(outcome(&store, &entry(4, 1 << 40, &Command::Tick)), Outcome::Ticked);
     assert!(matches!(outcome(&store, &later(5, 70, 10, &write(3, 1, None, Txn::default()))), Outcome::Done(_)));
     assert_eq!(outcome(&store, &later(6, 80, 101, &Command::Tick)), Outcome::Ticked);
@@ -213,9 +214,9 @@ fn a_quota_refuses_growth_and_takes_deletes() {
     };
     assert!(matches!(run(put(b"a", b"0123456789")), Outcome::Done(_)));
     assert_eq!(run(put(b"b", b"0123456789")), Outcome::QuotaExceeded);
-    assert!(matches!(run(put(b"a", b"9876543210")), Outcome::Done(_)), "no growth");
+    assert!(matches!(run(put(b"a", b"9876543210")), Outcome::Done(_)), "a write that does not grow the data should succeed");
     assert!(matches!(run(Op::Delete { key: Bytes::from_static(b"a") }), Outcome::Done(_)));
-    assert!(matches!(run(put(b"b", b"0123456789")), Outcome::Done(_)), "SM-5: it clears by itself");
+    assert!(matches!(run(put(b"b", b"0123456789")), Outcome::Done(_)), "SM-5: writes should resume once space is freed");
 }
 
 #[test]
@@ -227,15 +228,16 @@ fn another_replica_id_and_a_broken_transfer_are_refused() {
     assert!(store.create_replica(GROUP, ReplicaId(2), KeyRange::whole()).is_err());
     let install = RandomId::draw();
     let chunk = SnapshotChunk::default();
-    assert!(store.install_chunk(install, 0, &chunk).is_err(), "not begun");
+    assert!(store.install_chunk(install, 0, &chunk).is_err(), "the transfer was not started");
     store.begin_install(GROUP, install).unwrap();
-    assert!(store.install_chunk(install, 1, &chunk).is_err(), "a gap");
+    assert!(store.install_chunk(install, 1, &chunk).is_err(), "the first chunk is missing");
     let meta = SnapshotMeta { last_applied: Some(LogPosition { term: 1, index: 9 }), membership: None };
-    assert!(store.finish_install(GROUP, install, &meta).is_err(), "it is not what its description says");
+    assert!(store.finish_install(GROUP, install, &meta).is_err(), "the received state does not match the snapshot metadata");
     assert_eq!(store.applied(GROUP).unwrap().last_applied, None);
 }
 
-/// The engine numbers its file lists, too, and reads one that fits the number that a read is pinned at.
+/// The engine also assigns sequence numbers to its file lists. A read uses the list that matches its pinned sequence
+/// number.
 #[test]
 fn what_is_applied_is_seen_however_often_it_is_flushed_and_merged() {
     let dir = TempDir::new().unwrap();
@@ -262,7 +264,7 @@ fn a_full_disk_delays_a_drop_and_leaves_nothing_of_a_new_replica() {
     let create = || store.create_replica(GROUP, ReplicaId(2), KeyRange::whole());
     assert!(matches!(create(), Err(StoreError::Io(_))));
     store.maintain().unwrap();
-    assert!(store.replicas().is_empty() && tree.exists(), "the disk's manifest lists it");
+    assert!(store.replicas().is_empty() && tree.exists(), "the tree must remain while the manifest on disk lists it");
     std::fs::remove_file(next).unwrap();
     store.maintain().unwrap();
     assert!(!tree.exists());
@@ -278,12 +280,12 @@ fn a_dropped_replica_is_gone_and_another_one_can_be_created() {
     outcome(&store, &entry(0, 1, &open_session()));
     store.flush(GROUP).unwrap();
     store.drop_replica(GROUP, ReplicaId(2)).unwrap();
-    assert!(store.has(GROUP, ReplicaId(1)), "that is another one");
+    assert!(store.has(GROUP, ReplicaId(1)), "dropping a different replica id should have no effect");
     store.begin_install(GROUP, RandomId(3)).unwrap();
     let (_, meta) = store.open_snapshot(GROUP).unwrap();
     store.drop_replica(GROUP, ReplicaId(1)).unwrap();
     assert_eq!(store.replicas(), []);
-    // The log's record of an installation may come later.
+    // The log record of an installation may arrive after the replica was dropped.
     store.snapshot_logged(GROUP, &meta).unwrap();
     store.drop_idle(std::time::Duration::ZERO);
     store.maintain().unwrap();

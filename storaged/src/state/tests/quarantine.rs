@@ -1,4 +1,4 @@
-//! Damage of a replica that others can heal: found, contained (TL-4), and ended by a rebuild.
+//! Tests that damage to a replica with peers is detected, contained (TL-4) and repaired by a rebuild.
 
 use super::chain::{head, log, seal};
 use super::*;
@@ -10,10 +10,10 @@ use std::path::PathBuf;
 
 const ENTRIES: u64 = 300;
 
-/// A store with files of each kind, which knows that it has peers.
+/// Creates a store that has every kind of file and knows that it has peers.
 fn guarded(dir: &Path) -> Store {
     let store = store(dir);
-    // Large values get files from the batch after the level on.
+    // Value files are used starting with the batch after the one that raises the format level.
     for end in [3, ENTRIES] {
         store.apply(GROUP, &log(0..end), u64::MAX).unwrap();
     }
@@ -35,14 +35,14 @@ fn damage(store: &Store) -> Option<String> {
     }
 }
 
-/// All files of tree 0, from its directory on.
+/// Returns the paths of all files of tree 0, relative to `dir`.
 fn tree_files(dir: &Path) -> Vec<PathBuf> {
     let tree = tree_dir(dir, 0);
     let folders = [tree.clone(), tree.join("tables"), tree.join("values")];
     let entries = folders.iter().flat_map(|it| std::fs::read_dir(it).unwrap());
     let files = entries.map(|entry| entry.unwrap().path());
     let (number, _) = corruption::named(&tree).unwrap();
-    // Not the lists that a later one has replaced.
+    // Skip superseded file lists.
     let is_used = |path: &PathBuf| {
         let name = path.file_name().unwrap().to_str().unwrap();
         path.is_file() && (!name.starts_with('v') || name == format!("v{number}"))
@@ -51,7 +51,8 @@ fn tree_files(dir: &Path) -> Vec<PathBuf> {
     files.map(|it| it.strip_prefix(dir).unwrap().into()).collect()
 }
 
-/// Changes a byte as an editor does, which writes a new file: the clock of the file system may not have moved yet.
+/// Flips a bit by replacing the file, as an editor would. An in-place write could go unnoticed if the file system's
+/// clock has not advanced yet.
 fn edit(path: &Path) {
     let mut bytes = std::fs::read(path).unwrap();
     let at = bytes.len() / 3;
@@ -65,7 +66,7 @@ fn rebuild(from: &Store, to: &Store) -> Result<(), StoreError> {
     let (snapshot, meta) = from.open_snapshot(GROUP)?;
     let install = RandomId::draw();
     to.begin_rebuild(GROUP, install)?;
-    // The leader's snapshot does not replace it.
+    // A snapshot from the leader does not replace the rebuild.
     to.begin_install(GROUP, RandomId::draw())?;
     to.install_chunk(install, 0, &from.read_snapshot(snapshot, &[], u32::MAX)?)?;
     assert_eq!(to.received_head(install)?, head(from));
@@ -82,9 +83,9 @@ fn an_edit_of_any_file_is_found_and_healed_whether_the_store_was_open_or_not() {
     for (file, was_open) in files.iter().flat_map(|it| [(it, true), (it, false)]) {
         let dir = TempDir::new().unwrap();
         let mut store = guarded(dir.path());
-        // The copy is older than this state.
+        // Advance beyond the state of the rebuild's source.
         store.apply(GROUP, &log(0..ENTRIES + 9), u64::MAX).unwrap();
-        // Its files are open.
+        // Read everything, so that the store has its files open.
         read_all(&store, None).unwrap();
         edit(&dir.path().join(file));
         if !was_open {
@@ -92,7 +93,7 @@ fn an_edit_of_any_file_is_found_and_healed_whether_the_store_was_open_or_not() {
             store = Store::open(options(dir.path())).unwrap();
         }
         store.scrub().unwrap();
-        let what = damage(&store).unwrap_or_else(|| panic!("{file:?} {was_open}"));
+        let what = damage(&store).unwrap_or_else(|| panic!("damage to {file:?} was not detected (store open: {was_open})"));
         assert!(what.contains("tree-0"), "{what}");
         let applied = store.applied(GROUP);
         assert_eq!(store.apply(GROUP, &log(0..400), 0).unwrap(), []);
@@ -101,9 +102,9 @@ fn an_edit_of_any_file_is_found_and_healed_whether_the_store_was_open_or_not() {
         assert!(store.open_snapshot(GROUP).is_err());
         let asked = store.ask_chain(GROUP, ChainQuery::Head { size: 1 });
         assert!(matches!(asked, Err(ChainError::Quarantined(_))));
-        assert!(store.damage().is_none(), "the process goes on");
+        assert!(store.damage().is_none(), "the process should keep running");
         rebuild(&source, &store).unwrap();
-        assert!(rebuild(&source, &store).is_err(), "it is sound now");
+        assert!(rebuild(&source, &store).is_err(), "a healthy replica should not be rebuilt");
         drop(store);
         let store = Store::open(options(dir.path())).unwrap();
         assert_eq!(read_all(&store, None), read_all(&source, None));
@@ -136,7 +137,7 @@ fn a_missing_file_is_told_once_and_the_others_are_still_read() {
     store.flush(GROUP).unwrap();
     let replica = store.replica(GROUP).unwrap();
     replica.tree().scrub().unwrap();
-    // Two tables come first.
+    // The first two files are tables.
     let files: Vec<_> = replica.tree().files().into_keys().collect();
     std::fs::remove_file(&files[0]).unwrap();
     edit(&files[1]);
@@ -149,7 +150,7 @@ fn a_missing_file_is_told_once_and_the_others_are_still_read() {
 
 #[test]
 fn a_file_of_values_that_was_deleted_while_the_store_was_closed_is_found() {
-    // Also once a new file has its number.
+    // The loss must be detected even after a new file has reused the number.
     for is_number_taken in [false, true] {
         let dir = TempDir::new().unwrap();
         drop(guarded(dir.path()));
@@ -206,7 +207,7 @@ fn a_seal_finds_a_pair_that_was_changed_with_right_checksums() {
     assert_eq!(damage(&store), None);
     seal(&store);
     let what = damage(&store).unwrap();
-    assert!(what.contains("not the state that its record"), "{what}");
+    assert!(what.contains("does not match the state record"), "{what}");
 }
 
 #[test]
@@ -216,7 +217,7 @@ fn a_quarantine_outlasts_a_restart_and_ends_by_an_operator() {
     let (open, _) = store.open_snapshot(GROUP).unwrap();
     let ordered = || StandingChange::Quarantine(QuarantineCause::Ordered);
     assert!(store.change_standing(GROUP, 1, ordered()).is_err());
-    assert!(!store.is_quarantined(GROUP), "another tree was judged");
+    assert!(!store.is_quarantined(GROUP), "the change refers to a different tree");
     store.take_chain_news();
     store.change_standing(GROUP, 0, ordered()).unwrap();
     assert!(store.take_chain_news().is_some());
@@ -244,16 +245,16 @@ fn an_older_copy_of_a_tree_is_found_while_the_store_is_open_and_at_its_start() {
         std::fs::write(path, bytes).unwrap();
     }
     store.scrub().unwrap();
-    assert!(damage(&store).unwrap().ends_with("current: is an older copy"));
+    assert!(damage(&store).unwrap().ends_with("current: file is an older copy"));
     let release = || StandingChange::Order(Order::Release);
     store.change_standing(GROUP, 0, release()).unwrap();
     drop(store);
     let store = Store::open(options(dir.path())).unwrap();
     let purged = |index| Some(LogPosition { term: 1, index });
     store.resume(GROUP, purged(ENTRIES - 1)).unwrap();
-    assert_eq!(damage(&store), None, "the log brings it up to date");
+    assert_eq!(damage(&store), None, "the log still has the missing entries");
     store.resume(GROUP, purged(ENTRIES)).unwrap();
-    assert!(damage(&store).unwrap().contains("tree-0: is an older copy"));
+    assert!(damage(&store).unwrap().contains("tree-0: the tree is an older copy"));
     assert_eq!(store.persisted(GROUP).unwrap().last_applied, purged(ENTRIES));
     assert!(store.change_standing(GROUP, 0, release()).is_err());
 }

@@ -1,4 +1,5 @@
-//! A snapshot fails with its last chunk at the latest: a failed installation would end the group.
+//! Tests snapshot installation. Any failure must surface by the last chunk, because a failure in the final step would
+//! stop the group.
 
 use super::hostile::{change_state, snapshot, source};
 use super::*;
@@ -6,7 +7,7 @@ use crate::io::injected::FreeBytes;
 
 const INSTALL: RandomId = RandomId(3);
 
-/// A snapshot in two chunks.
+/// Splits a snapshot into two chunks.
 fn halves(entries: &[(Bytes, Bytes)]) -> [SnapshotChunk; 2] {
     let (first, last) = entries.split_at(entries.len() / 2);
     let next = Some(last[0].0.clone());
@@ -14,7 +15,7 @@ fn halves(entries: &[(Bytes, Bytes)]) -> [SnapshotChunk; 2] {
     [chunk(first, next), chunk(last, None)]
 }
 
-/// The number of tables of the received tree.
+/// Returns the number of tables in the received tree.
 fn tables(dir: &Path) -> usize {
     std::fs::read_dir(dir.join("tree-1").join("tables")).unwrap().count()
 }
@@ -36,14 +37,14 @@ fn the_last_chunk_is_refused_until_the_disk_has_room_for_all_of_them() {
     drop(full);
     target.install_chunk(INSTALL, 1, &last).unwrap();
     assert_eq!(tables(dir.path()), 1);
-    // The installation itself needs none.
+    // Finishing the installation needs no free space.
     let full = FreeBytes::set(0);
     assert_eq!(target.finish_install(GROUP, INSTALL, &meta).unwrap(), meta);
     drop(full);
     assert_eq!(target.digest(GROUP), source.digest(GROUP));
 }
 
-/// Its answer was late, and the second chunk is here already.
+/// The sender retries the first chunk after a late response, possibly when the second chunk has already arrived.
 #[test]
 fn a_repeated_first_chunk_changes_nothing() {
     let (_from, source) = source();
@@ -81,7 +82,7 @@ fn a_snapshot_that_is_not_what_its_record_says_is_refused_with_its_last_chunk() 
     assert_eq!(target.applied(GROUP).unwrap().last_applied, None);
 }
 
-/// The answer to the first installation was lost, and the disk has filled up since.
+/// The response to the first installation was lost, and the disk has since filled up.
 #[test]
 fn a_repeated_installation_needs_no_room() {
     let (_from, source) = source();
@@ -97,7 +98,8 @@ fn a_repeated_installation_needs_no_room() {
     assert_eq!(again.unwrap(), meta);
 }
 
-/// That is done before the first flush of the replica, after which all tables would have to be merged.
+/// The tables must move to the last level before the replica's first flush. Afterwards, all of them would have to be
+/// compacted.
 #[test]
 fn an_installed_snapshot_is_in_the_last_level_at_once() {
     let (_from, source) = source();
@@ -107,11 +109,11 @@ fn an_installed_snapshot_is_in_the_last_level_at_once() {
     let list = || std::fs::read(dir.path().join("tree-1").join("current")).unwrap();
     let installed = list();
     target.maintain().unwrap();
-    assert_eq!(list(), installed, "it was moved only now");
+    assert_eq!(list(), installed, "the tables should already be in the last level");
 }
 
-/// A slow receiver may take hours, in which the sender writes more than it has memory for. A flush needs room for all memtables that the tree
-/// holds.
+/// A slow receiver may take hours, during which the sender writes more than fits in memory. A flush also needs disk
+/// space for all memtables that the tree holds.
 #[test]
 fn an_open_snapshot_keeps_no_memtables_and_stays_as_it_was() {
     let dirs = [(); 3].map(|()| TempDir::new().unwrap());
@@ -139,7 +141,7 @@ fn an_open_snapshot_keeps_no_memtables_and_stays_as_it_was() {
     }
     drop(full);
     while sender.maintain().unwrap() {}
-    // Its tree is replaced, too.
+    // Replace the sender's tree as well.
     copy(&sender, &newer);
     apply(&newer, &Command::Tick);
     copy(&newer, &sender);

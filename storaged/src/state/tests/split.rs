@@ -1,4 +1,5 @@
-//! A split, and the cut of its child: the same on every replica, whenever it is made and from whatever files.
+//! Tests that a split produces the same child on every replica, regardless of when and from which files the child is
+//! cloned.
 
 use crate::state::{Store, StoreOptions};
 use bytes::Bytes;
@@ -30,7 +31,7 @@ fn open(dir: &Path) -> Store {
     store
 }
 
-/// Applies commands, each so long after the one before, and returns the last outcome.
+/// Applies commands at intervals of `elapsed_ms`, and returns the last outcome.
 fn apply(store: &Store, group: GroupId, elapsed_ms: u32, commands: impl IntoIterator<Item = Command>) -> Outcome {
     let next = store.applied(group).unwrap().last_applied.map_or(0, |at| at.index + 1);
     let entry = |(index, command): (u64, Command)| LogEntry {
@@ -41,7 +42,7 @@ fn apply(store: &Store, group: GroupId, elapsed_ms: u32, commands: impl IntoIter
     decode(&store.apply(group, &entries, 0).unwrap().pop().unwrap().1).unwrap()
 }
 
-/// Every second value is large.
+/// Returns a put command. The value is large if `sequence` is odd.
 fn put(sequence: u64, key: &str) -> Command {
     Command::Write {
         origin: SessionRef { session: RandomId(1), sequence, low_water: sequence },
@@ -80,7 +81,7 @@ fn count(store: &Store, group: GroupId, start: &'static str, end: &'static str) 
     store.read(&ReadRequest { group, epoch: 0, min_index: 0, query }).map(|page| page.items.len())
 }
 
-/// Sends a snapshot, whose receiver counts all pairs and leaves anew.
+/// Transfers a snapshot. The receiver recounts all key-value pairs and leaves.
 fn copy(from: &Store, to: &Store, group: GroupId) {
     let (id, meta) = from.open_snapshot(group).unwrap();
     to.begin_install(group, id).unwrap();
@@ -95,10 +96,10 @@ fn a_child_is_the_same_whether_it_is_cut_at_once_after_a_crash_or_from_a_snapsho
     let [early, late, received, learner] = dirs.each_ref().map(|dir| open(dir.path()));
     split(&early);
     assert_eq!(count(&early, CHILD, "1200", ""), Err(ReadError::NoReplica(CHILD)));
-    // It is behind, and sees the end of the split before it is asked.
+    // This replica lags, and applies the end of the split before it is requested to clone the child.
     apply(&early, PARENT, 1, [Command::EndSplit { child: CHILD }, Command::Sweep, put(2_501, "0001")]);
 
-    // PART-2: time passes, the chain fills tiles, and nothing is written, forgotten or swept.
+    // PART-2: during a split, time advances and the chain fills tiles, but nothing is written, discarded or swept.
     split(&late);
     assert!(matches!(apply(&late, PARENT, 1, [put(2_501, "0001")]), Outcome::WrongEpoch { .. }));
     apply(&late, PARENT, 10_000, std::iter::repeat_n(Command::Sweep, 600));

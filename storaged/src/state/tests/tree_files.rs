@@ -1,4 +1,4 @@
-//! Tests of a tree's files, which merges remove unless a read needs them.
+//! Tests a tree's files, which compactions remove unless a read still needs them.
 
 use super::super::engine::{Engine, Lsm};
 use super::super::tree::Tree;
@@ -11,7 +11,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use tempfile::TempDir;
 
-/// After so many flushes the engine merges.
+/// The number of flushes that triggers a compaction.
 const FLUSHES: u8 = 4;
 
 fn lsm(dir: &Path) -> Lsm {
@@ -48,9 +48,9 @@ fn files_that_were_merged_are_gone_before_anything_else_is_written() {
     let before = bytes_of_tables(dir.path());
     tree.compact().unwrap();
     let after = bytes_of_tables(dir.path());
-    assert!(after < before / 2, "{after} bytes of {before} are left");
+    assert!(after < before / 2, "{after} of {before} bytes remain");
     assert_eq!(tree.pin().get(&[7]).unwrap().unwrap()[..], [1, FLUSHES - 1, 7]);
-    // With nothing to merge no list is made.
+    // No new file list is written if there is nothing to compact.
     let files = || std::fs::read_dir(dir.path()).unwrap().count();
     let (lists, visible) = (files(), tree.visible());
     tree.compact().unwrap();
@@ -84,17 +84,17 @@ fn a_read_keeps_the_files_that_it_began_with() {
     assert_eq!(pin.get(&[7]).unwrap().unwrap()[..], [1, FLUSHES - 1, 7]);
     let held = bytes_of_tables(dir.path());
     drop(pin);
-    // They are removed although nothing is written.
+    // The files are removed even without further writes.
     assert!(!tree.compact().unwrap());
     assert!(bytes_of_tables(dir.path()) < held);
     fill(&tree, 3);
-    // After a restart the tree has everything.
+    // No data is missing after a restart.
     drop(tree);
     let again = self::tree(dir.path());
     assert_eq!(again.pin().get(&[7]).unwrap().unwrap()[..], [3, FLUSHES - 1, 7]);
 }
 
-/// Otherwise it would leave parts of its tables, which take the room that is missing.
+/// A failed attempt would leave partial tables behind, which would use up the remaining space.
 #[test]
 fn no_flush_or_merge_begins_that_the_disk_has_no_room_for() {
     static FREE: AtomicU64 = AtomicU64::new(u64::MAX);
@@ -105,7 +105,7 @@ fn no_flush_or_merge_begins_that_the_disk_has_no_room_for() {
     let before = tables(dir.path());
     let value = Bytes::from(vec![7; 1 << 20]);
     tree.write([(b"k".to_vec(), Some(value.clone()))]).publish();
-    // Enough for the reserve, and not for the bytes that are to be written.
+    // Leave enough space for the reserve, but not for the data to be written.
     FREE.store((16 << 20) + 1000, Ordering::Relaxed);
     assert!(tree.flush().unwrap_err().is_disk_full() && tree.flush().unwrap_err().is_disk_full());
     assert!(tree.compact().unwrap_err().is_disk_full());
@@ -118,7 +118,7 @@ fn no_flush_or_merge_begins_that_the_disk_has_no_room_for() {
     assert_eq!(self::tree(dir.path()).pin().get(b"k").unwrap().unwrap(), value);
 }
 
-/// Like those of a received snapshot, which may take most of the disk.
+/// The tables of a received snapshot do not overlap, and may occupy most of the disk.
 #[test]
 fn tables_in_order_are_moved_without_room_for_them() {
     static FREE: AtomicU64 = AtomicU64::new(u64::MAX);
@@ -151,7 +151,7 @@ fn a_merge_that_fails_leaves_no_part_of_a_table() {
     let before = tables(dir.path());
     let last = before.last().unwrap();
     let mut bytes = std::fs::read(last).unwrap();
-    // In the middle, so that the merge has written a part by then.
+    // Corrupt the middle of the table, so that the compaction fails after writing some output.
     let middle = bytes.len() / 2;
     bytes[middle] ^= 1;
     std::fs::write(last, bytes).unwrap();

@@ -1,4 +1,5 @@
-//! Large values through the life of a store: superseded, collected, written anew, lost in a crash and brought back by the log.
+//! Tests the life cycle of large values: they are superseded, garbage-collected, rewritten, lost in a crash and
+//! recovered from the log.
 
 use super::*;
 use crate::io::injected::FreeBytes;
@@ -33,7 +34,7 @@ impl Fixture {
         fixture
     }
 
-    /// Half of the history's time passes with each entry.
+    /// Applies a command. Each entry advances logged time by half the retention period.
     fn apply(&mut self, command: &Command) {
         let index = self.log.len() as u64;
         let entry = later(index, index + 1, 500, command);
@@ -49,7 +50,7 @@ impl Fixture {
         self.now.insert(key, value.into());
     }
 
-    /// Large values that were superseded since a snapshot was opened, which is left open.
+    /// Writes large values, opens a snapshot, and then overwrites the values. Returns the open snapshot.
     fn supersede_under_a_snapshot(&mut self) -> RandomId {
         for key in 0..20 {
             self.put(key, MIB);
@@ -63,10 +64,10 @@ impl Fixture {
         snapshot
     }
 
-    /// What is in memory only is lost, and applied again.
+    /// Discards all unflushed state and replays the log.
     fn crash(&mut self) {
         let digest = self.store.digest(GROUP);
-        // Nothing of it is left when the next one is opened.
+        // Drop the old store before reopening its directory.
         self.store = with_history(TempDir::new().unwrap().path());
         self.store = with_history(self.dir.path());
         let persisted = self.store.persisted(GROUP).unwrap().last_applied;
@@ -99,7 +100,7 @@ fn sm_13_no_crash_finds_a_value_missing() {
         if round % 2 == 0 {
             of.store.flush(GROUP).unwrap();
         }
-        // Collects, and looks at files.
+        // Maintenance garbage-collects old versions and checks the value files.
         of.store.maintain().unwrap();
         if round % 3 == 2 {
             of.crash();
@@ -111,7 +112,7 @@ fn sm_13_no_crash_finds_a_value_missing() {
 #[test]
 fn forgotten_values_give_their_room_back() {
     let mut of = Fixture::new();
-    // Each file has a value that stays beside nine that do not.
+    // Each file has one value that stays live and nine that are overwritten.
     for round in 0..20 {
         of.put(100 + round, 2_000);
         for key in 0..9 {
@@ -124,7 +125,7 @@ fn forgotten_values_give_their_room_back() {
     of.check();
     let kept: usize = of.now.values().map(Bytes::len).sum();
     let (kept, bytes) = (kept as u64, of.value_bytes());
-    assert!((kept..3 * kept).contains(&bytes), "{bytes} bytes for {kept}");
+    assert!((kept..3 * kept).contains(&bytes), "{bytes} bytes on disk for {kept} live bytes");
     of.crash();
     of.check();
 }
@@ -132,14 +133,14 @@ fn forgotten_values_give_their_room_back() {
 const MIB: usize = 1 << 20;
 
 impl Fixture {
-    /// Lets the history's time pass.
+    /// Advances logged time beyond the retention period.
     fn wait(&mut self) {
         for _ in 0..6 {
             self.apply(&Command::Tick);
         }
     }
 
-    /// Collects and looks at files, with a flush after each time.
+    /// Runs maintenance repeatedly, with a flush after each pass.
     fn maintain(&mut self) {
         for _ in 0..30 {
             self.store.maintain().unwrap();
@@ -148,7 +149,7 @@ impl Fixture {
         }
     }
 
-    /// Applies the deletion of the first keys, all at once.
+    /// Deletes the first `keys` keys in a single call to the store.
     fn delete_many(&mut self, keys: u8) {
         let first = self.log.len() as u64;
         let deletions = (0..keys).map(|key| {
@@ -162,7 +163,7 @@ impl Fixture {
     }
 }
 
-/// Each superseded value is in memory until its batch ends.
+/// Each superseded value stays in memory until its batch is complete.
 #[test]
 fn a_batch_of_deletions_ends_when_it_has_read_much() {
     let mut of = Fixture::new();
@@ -178,7 +179,7 @@ fn a_batch_of_deletions_ends_when_it_has_read_much() {
     assert!(batches >= 3, "60 MiB in {batches} batches");
 }
 
-/// Values from before level 1 are in the tree, and go to a file when they are superseded.
+/// Values written before format level 1 are stored in the tree, and move to a value file when they are superseded.
 #[test]
 fn values_that_wait_for_their_file_count_as_unflushed() {
     let dir = TempDir::new().unwrap();
@@ -198,7 +199,7 @@ fn values_that_wait_for_their_file_count_as_unflushed() {
     let counted = of.store.unflushed_bytes() - before;
     of.store.flush(GROUP).unwrap();
     let waited = of.value_bytes();
-    assert!(counted >= waited / 2, "{counted} of {waited}");
+    assert!(counted >= waited / 2, "only {counted} of {waited} bytes were counted");
 }
 
 #[test]
@@ -222,7 +223,7 @@ fn the_history_of_an_installed_snapshot_gives_its_room_back() {
     for _ in 0..50 {
         let index = of.log.len() as u64;
         let txn = Txn { success: vec![put(b"k", &[1; 100_000])], ..Txn::default() };
-        // No time passes: all are kept.
+        // No logged time passes, so all versions are retained.
         let entry = later(index, index + 1, 0, &write(index, index, None, txn));
         outcome(&of.store, &entry);
         of.log.push(entry);
@@ -235,7 +236,7 @@ fn the_history_of_an_installed_snapshot_gives_its_room_back() {
         replica.wait();
         replica.maintain();
         let bytes = replica.value_bytes();
-        assert!(bytes < 300_000, "{name}: {bytes} bytes for one of 100 kB");
+        assert!(bytes < 300_000, "{name}: {bytes} bytes for one value of 100 kB");
     }
 }
 
@@ -254,7 +255,7 @@ fn an_open_snapshot_makes_no_flush_with_each_look() {
     assert!(flushes <= 5, "{flushes} flushes that could remove nothing");
 }
 
-/// With 57 bytes more its file is used by half, less half a byte.
+/// With 57 extra bytes, the live data of the first file is half a byte short of half its size.
 #[test]
 fn a_file_that_is_half_used_keeps_no_other_from_being_looked_at() {
     for more in 50..64 {
@@ -271,7 +272,7 @@ fn a_file_that_is_half_used_keeps_no_other_from_being_looked_at() {
         of.crash();
         of.maintain();
         let bytes = of.value_bytes();
-        assert!(bytes < 10_000, "{more}: {bytes}");
+        assert!(bytes < 10_000, "{more} extra bytes: {bytes} bytes remain");
     }
 }
 
@@ -293,13 +294,13 @@ fn a_full_disk_does_not_bring_all_values_into_memory() {
         assert!(of.store.maintain().is_err());
     }
     let mib = of.store.unflushed_bytes() >> 20;
-    assert!(mib < 20, "{mib} MiB wait for room");
+    assert!(mib < 20, "{mib} MiB are waiting for disk space");
     drop(full);
     of.maintain();
     of.crash();
 }
 
-/// A part of it would take the room that the log needs to go on, and nothing could leave the log for that.
+/// A partial flush would use the space that the log needs, without allowing any log entries to be purged.
 #[test]
 fn a_flush_for_which_there_is_no_room_writes_nothing() {
     let mut of = Fixture::new();
@@ -320,7 +321,7 @@ fn a_flush_for_which_there_is_no_room_writes_nothing() {
     assert!(of.value_bytes() > before);
 }
 
-/// Those of a key that is written all the time may be gigabytes.
+/// The old values of a frequently written key may add up to gigabytes.
 #[test]
 fn a_range_of_the_past_reads_one_value_of_each_key() {
     let mut of = Fixture::new();
@@ -328,7 +329,7 @@ fn a_range_of_the_past_reads_one_value_of_each_key() {
         of.put(1, 100);
         of.store.flush(GROUP).unwrap();
     }
-    // The entry of the third value.
+    // The revision of the third value.
     let at = Revision::from_unix_ms(5);
     let expected = read_all(&of.store, Some(at)).unwrap().items;
     assert_eq!(expected[0].mod_revision, at);
@@ -341,13 +342,13 @@ fn a_range_of_the_past_reads_one_value_of_each_key() {
     assert_eq!(read_all(&of.store, Some(at)).unwrap().items, expected);
 }
 
-/// A flush would need room, and nothing else removed them.
+/// Removing the values must not depend on a flush, which needs free space.
 #[test]
 fn values_that_only_a_snapshot_needed_go_with_it_on_a_full_disk() {
     let mut of = Fixture::new();
     let snapshot = of.supersede_under_a_snapshot();
     of.maintain();
-    assert!(of.value_bytes() > 20 << 20, "the snapshot has them");
+    assert!(of.value_bytes() > 20 << 20, "the snapshot should retain the values");
     of.apply(&Command::Tick);
     let _full = FreeBytes::set(0);
     of.store.close_snapshot(snapshot);
@@ -355,7 +356,7 @@ fn values_that_only_a_snapshot_needed_go_with_it_on_a_full_disk() {
     assert_eq!(of.value_bytes(), 0);
 }
 
-/// One that is sent to a slow member may be open for hours.
+/// A snapshot that is sent to a slow member may stay open for hours.
 #[test]
 fn values_from_after_a_snapshot_go_while_it_is_open() {
     let mut of = Fixture::new();
@@ -368,12 +369,12 @@ fn values_from_after_a_snapshot_go_while_it_is_open() {
         of.store.maintain().unwrap();
     }
     let mib = of.value_bytes() >> 20;
-    assert!(mib < 10, "{mib} MiB for one value, and one of the snapshot");
+    assert!(mib < 10, "{mib} MiB for one live value and one in the snapshot");
     let chunk = of.store.read_snapshot(snapshot, b"", 1 << 30).unwrap();
     assert!(chunk.entries.iter().any(|(_, value)| value.len() > MIB));
 }
 
-/// Otherwise a few large values among many small ones would leave a file a flush.
+/// Otherwise, occasional large values among many small ones would leave one file per flush.
 #[test]
 fn many_small_files_become_few() {
     let mut of = Fixture::new();

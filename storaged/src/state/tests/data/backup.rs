@@ -1,10 +1,10 @@
-//! A backup has one moment, and a restore brings it back as a whole.
+//! Tests that a backup captures a single point in time, and that a restore reproduces it completely.
 
 use super::*;
 use mareedb_ipc::wire::lasting::inquiry::BackupMoment;
 use mareedb_ipc::wire::lasting::restore::{Record, RestoreStep};
 
-/// A page with the cursor that leads to it.
+/// A backup page, with the cursor that fetches it.
 type Page = (Bytes, Vec<Record>);
 
 fn begin(rig: &Rig) -> BackupMoment {
@@ -14,13 +14,13 @@ fn begin(rig: &Rig) -> BackupMoment {
     }
 }
 
-/// The pages from a cursor on.
+/// Reads all backup pages, starting at `cursor`.
 fn pages(rig: &Rig, moment: BackupMoment, cursor: Bytes) -> Result<Vec<Page>, InquiryError> {
     let (mut pages, mut next) = (Vec::new(), Some(cursor));
     while let Some(cursor) = next {
         let question = Question::Backup { moment, cursor: cursor.clone() };
         let Answer::Backup(records, after) = rig.ask(question, 400)? else {
-            panic!("another answer");
+            panic!("unexpected response type");
         };
         pages.push((cursor, records));
         next = after;
@@ -41,7 +41,7 @@ fn has(outcome: &Outcome, records: usize, is_whole: bool) -> bool {
     matches!(outcome, Outcome::Done(done) if done.results == [OpResult::Restore { records, is_whole }])
 }
 
-/// Makes a model that of a group which was restored from `old` at this moment.
+/// Sets the harness's model to the state of a group that has just been restored from `old`.
 fn take_over(rig: &mut Rig, old: Model) {
     let (revision, model) = (rig.status().revision, &mut rig.model);
     let end = |due_ms: u64| {
@@ -66,7 +66,7 @@ fn take_over(rig: &mut Rig, old: Model) {
 fn a_backup_comes_back_as_it_was_and_goes_on_from_there() {
     for seed in 100..104 {
         let (mut old, dice) = (Rig::new(), &mut Dice(seed));
-        // Its clock is an hour ahead of the new one's.
+        // The source's clock is one hour ahead of the target's.
         old.unix_ms += 3_600_000;
         wander(&mut old, dice, 2);
         let named = || Some(IdempotencyKey { key: "once".into(), fingerprint: 5 });
@@ -77,7 +77,7 @@ fn a_backup_comes_back_as_it_was_and_goes_on_from_there() {
             old.run(100, Op::EndDue);
         }
         let all = pages(&old, moment, Bytes::new()).unwrap();
-        // Another replica has no pin, and the keys of that moment.
+        // Another replica does not have the pin, but can still read the keys as of the backup.
         old.move_by_snapshot();
         for (at, (cursor, _)) in all.iter().enumerate() {
             let rest = cursor.starts_with(b"d").then(|| all[at..].to_vec());
@@ -89,7 +89,7 @@ fn a_backup_comes_back_as_it_was_and_goes_on_from_there() {
         let records: Vec<Record> = all.into_iter().flat_map(|(_, records)| records).collect();
         let mut done = 0;
         while done < records.len() {
-            // Steps overlap, and come again. No TTL runs meanwhile.
+            // Steps overlap and are retried. TTLs do not run during the restore.
             let first = done.saturating_sub(dice.below(3) as usize);
             let end = records.len().min(first + dice.below(5) as usize);
             let step =
@@ -205,7 +205,7 @@ fn a_step_with_a_record_that_no_backup_has_changes_nothing() {
     assert!(has(&apply(&mut rig, step(0, &good, true)), 3, true));
 }
 
-/// A group of level 4 with an abandoned restore, of which the key `timed` has expired since.
+/// Creates a group at format level 4 with an abandoned restore. The restored key `timed` has since expired.
 fn abandoned() -> Rig {
     let mut rig = Rig::new();
     rig.raise(mareedb_ipc::wire::lasting::command::PARTITION_LEVEL);
@@ -245,7 +245,7 @@ fn a_restore_replaces_all_that_an_abandoned_one_has_left() {
         assert_eq!(read_all(&rig.store, None).unwrap().items[0].value, "new");
         assert_eq!(read_all(&rig.store, Some(restored.revision)).unwrap().items, [item("timed")]);
         rig.check_digest();
-        // The receiver counts all pairs again.
+        // The snapshot's receiver recounts all key-value pairs.
         rig.move_by_snapshot();
     }
 }

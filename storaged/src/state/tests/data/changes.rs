@@ -1,4 +1,4 @@
-//! What watches read: each change once and in order, or that it is gone.
+//! Tests the change queries behind watches. They return each change once and in order, or report that it was compacted.
 
 use super::*;
 use mareedb_ipc::wire::lasting::inquiry::{ChangesPage, ChangesQuestion, Detail, Only, Position};
@@ -21,7 +21,7 @@ pub(super) fn page(rig: &Rig, question: &ChangesQuestion, message_bytes: usize) 
     }
 }
 
-/// As much of a change as was asked for.
+/// Returns `change` reduced to the requested level of detail.
 fn told(change: &Change, detail: Detail) -> Change {
     let Detail::Items { values, previous } = detail else {
         return Change { item: None, previous: None, ..change.clone() };
@@ -34,7 +34,7 @@ fn told(change: &Change, detail: Detail) -> Change {
     change
 }
 
-/// Reads the changes of some keys with this prefix after a revision, page by page.
+/// Pages through the changes after a revision for random ranges under `prefix`, and compares them with the model.
 fn follow(rig: &Rig, dice: &mut Dice, prefix: &'static str, after: Revision) {
     let ranges: Vec<_> = (0..=dice.below(2)).map(|_| dice.range(prefix)).collect();
     let only = dice.pick(&[None, None, None, Some(Only::Puts), Some(Only::Deletions), Some(Only::Expired)]);
@@ -47,7 +47,7 @@ fn follow(rig: &Rig, dice: &mut Dice, prefix: &'static str, after: Revision) {
     }
     question.enough_bytes = dice.pick(&[0, 300, u32::MAX]);
     let (message_bytes, end) = (dice.pick(&[2, 600, 1_500, 1 << 20]), question.until.min(rig.model.revision));
-    // A filter without keys does not say which prefix is meant.
+    // A filter without ranges does not identify a retained prefix.
     if !prefix.is_empty() && question.filter.ranges().is_empty() {
         return;
     }
@@ -68,7 +68,7 @@ fn follow(rig: &Rig, dice: &mut Dice, prefix: &'static str, after: Revision) {
             assert!(expected.len() == 1 && expected[0].bytes() > message_bytes / 2);
             assert!(expected[0].previous.take().is_some());
         }
-        assert_eq!(page.changes, expected, "WATCH-2, WATCH-3: all up to {:?} of {question:?}", page.upto);
+        assert_eq!(page.changes, expected, "WATCH-2, WATCH-3: expected all changes up to {:?} for {question:?}", page.upto);
         let bytes: usize = page.changes.iter().map(Change::bytes).sum();
         assert!(page.changes.len() == 1 || bytes <= message_bytes / 2);
         if page.upto.key.is_some() {
@@ -77,16 +77,16 @@ fn follow(rig: &Rig, dice: &mut Dice, prefix: &'static str, after: Revision) {
         if page.upto == Position::after(end) {
             return;
         }
-        assert!(page.upto.whole() < end, "WATCH-3: beyond the end");
+        assert!(page.upto.whole() < end, "WATCH-3: the cursor is past the end");
         assert!(
             page.upto.revision > question.after.whole() && page.upto != question.after,
-            "WATCH-4: the cursor only grows"
+            "WATCH-4: the cursor must advance"
         );
         question.after = page.upto;
     }
 }
 
-/// Follows the changes from each revision that can be read, of all keys and under each retained prefix.
+/// Checks the changes after every readable revision, for the whole key space and for each retained prefix.
 pub(super) fn check(rig: &Rig, dice: &mut Dice) {
     let model = &rig.model;
     let retained = steps::PREFIXES.into_iter().filter(|it| model.retained.contains_key(it.as_bytes()));
@@ -103,7 +103,7 @@ pub(super) fn check(rig: &Rig, dice: &mut Dice) {
     assert_eq!((page.upto, page.changes), (ahead.after, Vec::new()), "WATCH-4");
 }
 
-/// Pairs that only the history of retained prefixes has.
+/// Counts the key-value pairs that store the history of retained prefixes.
 fn retained_pairs(rig: &Rig) -> usize {
     use std::ops::Bound::{Excluded, Included};
     let (pin, _) = rig.store.replica(GROUP).unwrap().pin();

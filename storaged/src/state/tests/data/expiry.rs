@@ -1,21 +1,21 @@
-//! Keys and leases end when they are due, and never before.
+//! Tests that keys and leases expire when they are due, and never earlier.
 
 use super::reference::KEYS_AT_ONCE;
 use super::*;
 use mareedb_ipc::wire::lasting::command::PARTITION_LEVEL;
 use mareedb_ipc::wire::lasting::inquiry::LeaseStatus;
 
-/// A TTL of 1,000 ms and the grace.
+/// A TTL of 1,000 ms plus the grace period.
 const LIFE_MS: u32 = 1_500;
 
-/// Compares the leases, and what the store says is due.
+/// Compares the store's leases and next expiry time with the model.
 pub(super) fn check(rig: &Rig) {
     let (model, status) = (&rig.model, rig.status());
     assert_eq!((status.revision, status.clock_ms), (model.revision, model.clock_ms));
     let due_ms = model.due().first().map(|(at_ms, ..)| *at_ms);
     assert!(
         status.due_ms <= due_ms && status.due_ms.is_some() == due_ms.is_some(),
-        "nobody would look at {due_ms:?}: {status:?}"
+        "the next expiry check does not cover {due_ms:?}: {status:?}"
     );
     let living = model.leases.iter().filter(|(_, lease)| lease.ended.is_none());
     let living = living.map(|(id, lease)| LeaseStatus {
@@ -50,7 +50,7 @@ fn grant(rig: &mut Rig) -> u64 {
     rig.model.revision.0
 }
 
-/// Lets time pass, ends what is due, and tells whether a key is there.
+/// Advances time, expires everything that is due, and returns whether `key` still exists.
 fn outlives(rig: &mut Rig, elapsed_ms: u32, key: &str) -> bool {
     assert_eq!(rig.run(elapsed_ms, Op::EndDue), OpResult::End { more: false });
     get(&rig.store, key.as_bytes(), None).is_some()
@@ -132,7 +132,7 @@ fn keys_whose_ends_write_the_same_key_hold_up_no_others() {
     assert_eq!(get(&rig.store, b"last", None), Some(("a".into(), 1)));
 }
 
-/// TXN-1: for a moment the only TTL was a later one.
+/// TXN-1: before it is rolled back, the transaction replaces the only TTL with a later one.
 #[test]
 fn a_transaction_that_is_refused_leaves_a_ttl_as_it_was() {
     let mut rig = Rig::new();

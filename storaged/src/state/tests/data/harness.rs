@@ -1,4 +1,4 @@
-//! A store and its model, which get the same entries.
+//! A harness that applies the same entries to a store and to its model.
 
 use super::*;
 use mareedb_ipc::wire::lasting::command::{Cause, WATCH_LEVEL};
@@ -12,7 +12,7 @@ pub(super) struct Rig {
     pub(super) model: Model,
     pub(super) unix_ms: u64,
     log: Vec<LogEntry>,
-    /// The outcome that each entry has to have.
+    /// The expected outcome of each entry.
     outcomes: Vec<Outcome>,
 }
 
@@ -27,7 +27,7 @@ fn open(dir: &Path) -> Store {
 }
 
 impl Rig {
-    /// A group of level 3 that was never written to.
+    /// Creates an empty group at format level 3.
     pub(super) fn new() -> Rig {
         let dir = TempDir::new().unwrap();
         let mut rig = Rig {
@@ -64,14 +64,14 @@ impl Rig {
         self.outcomes.push(outcome);
     }
 
-    /// Logs the first entry of a leader, after a time without one.
+    /// Logs a new leader's first entry, after a period without a leader.
     pub(super) fn lead(&mut self) {
         self.unix_ms += 3_000;
         let lead = Command::Lead { node: NodeId(1), cause: Cause::NoLeader, rules: rules() };
         self.log(0, &lead, Outcome::Led);
     }
 
-    /// Logs a write after so much time, which the store has yet to apply. Returns the model's outcome.
+    /// Logs a write after `elapsed_ms`, without applying it to the store. Returns the model's outcome.
     pub(super) fn propose(&mut self, elapsed_ms: u32, txn: impl Into<Txn>) -> Outcome {
         let txn = txn.into();
         self.unix_ms += u64::from(elapsed_ms);
@@ -89,7 +89,7 @@ impl Rig {
         outcome
     }
 
-    /// Applies an operation, and returns the result that store and model agree on.
+    /// Applies an operation, checks that the store and the model agree, and returns the result.
     pub(super) fn run(&mut self, elapsed_ms: u32, op: Op) -> OpResult {
         let outcome = self.propose(elapsed_ms, op);
         self.settle();
@@ -99,7 +99,7 @@ impl Rig {
         }
     }
 
-    /// Applies a write of which the model learns only the time.
+    /// Applies a write to the store only. The model just advances its time.
     pub(super) fn run_unmodelled(&mut self, elapsed_ms: u32, idempotency: Option<IdempotencyKey>, op: Op) -> Outcome {
         self.settle();
         self.append_write(elapsed_ms, idempotency, op.into());
@@ -108,7 +108,7 @@ impl Rig {
         outcome
     }
 
-    /// Applies what the store lacks, in one batch.
+    /// Applies all pending entries to the store in one batch, and checks their outcomes.
     pub(super) fn settle(&self) {
         let applied = self.store.applied(GROUP).unwrap().last_applied;
         let next = applied.map_or(0, |at| at.index + 1);
@@ -121,13 +121,13 @@ impl Rig {
     }
 
     pub(super) fn crash(&mut self) {
-        // Nothing of it is left when the next one is opened.
+        // Drop the old store before reopening its directory.
         self.store = Store::open(options(TempDir::new().unwrap().path())).unwrap();
         self.store = open(self.dir.path());
         self.settle();
     }
 
-    /// Goes on with another store, which gets a snapshot of this one.
+    /// Replaces the store with a new one that is initialised from its snapshot.
     pub(super) fn move_by_snapshot(&mut self) {
         let dir = TempDir::new().unwrap();
         let other = open(dir.path());
@@ -136,7 +136,8 @@ impl Rig {
         self.dir = dir;
     }
 
-    /// The same as in BFT mode, where a snapshot has no past.
+    /// Replaces the store with a new one that is initialised from a sealed snapshot, as in BFT mode. Such a snapshot
+    /// contains no history.
     pub(super) fn move_by_sealed_snapshot(&mut self) {
         let dir = TempDir::new().unwrap();
         let (other, install) = (open(dir.path()), RandomId::draw());
@@ -151,7 +152,7 @@ impl Rig {
         self.model.forget_the_past();
     }
 
-    /// Does something that must not show.
+    /// Randomly crashes, copies, flushes or compacts the store. None of these may change what it returns.
     pub(super) fn disturb(&mut self, dice: &mut Dice) {
         match dice.below(16) {
             0 => self.crash(),
@@ -165,7 +166,7 @@ impl Rig {
         }
     }
 
-    /// DET-1: a store that gets all entries at once has the same digest.
+    /// Checks DET-1: a store that applies all entries in one batch has the same digest.
     pub(super) fn check_digest(&self) {
         let dir = TempDir::new().unwrap();
         let other = open(dir.path());
@@ -185,7 +186,8 @@ impl Rig {
         }
     }
 
-    /// The oldest revision at which all keys with this prefix can be read. Their history is no shorter than it was promised to be.
+    /// Returns the oldest revision at which all keys under `prefix` are readable, and checks that their history covers
+    /// the configured retention.
     pub(super) fn oldest(&self, prefix: &[u8]) -> Revision {
         let (status, model) = (self.status(), &self.model);
         let retained = status.retained.iter().find(|(own, ..)| prefix.starts_with(own));

@@ -1,5 +1,5 @@
-//! Tests what level 3 adds against a model: changes, expiry, operations on ranges, backups. Between entries the store is flushed, merged,
-//! restarted and copied.
+//! Tests the features of format level 3 against a model: changes, expiry, range operations and backups. Between
+//! entries, the store is flushed, compacted, restarted and copied.
 
 use super::*;
 use crate::state::failpoint::{Failpoint, PLANTED};
@@ -18,7 +18,7 @@ mod reads;
 mod reference;
 mod steps;
 
-/// Applies random entries, and compares all that can be read with the model every few of them.
+/// Applies random entries, and periodically compares all readable state with the model.
 fn wander(rig: &mut Rig, dice: &mut Dice, rounds: usize) {
     for _ in 0..rounds {
         for _ in 0..4 {
@@ -46,7 +46,7 @@ fn finds(failpoint: Failpoint, test: fn()) {
     PLANTED.set(Some(failpoint));
     let failed = std::panic::catch_unwind(test).is_err();
     PLANTED.set(None);
-    assert!(failed, "{failpoint:?} is not found");
+    assert!(failed, "{failpoint:?} was not detected");
 }
 
 #[test]
@@ -54,7 +54,8 @@ fn all_that_is_answered_is_what_the_model_has() {
     (0..12).for_each(run_seed);
 }
 
-/// BFT-6, WATCH-1: leases and TTLs come with it, and a watch from before is told that it has missed something.
+/// BFT-6, WATCH-1: a sealed snapshot includes leases and TTLs. A watch from an earlier revision gets a compaction
+/// error.
 #[test]
 fn a_sealed_snapshot_has_all_but_the_past() {
     for seed in 200..203 {

@@ -1,4 +1,4 @@
-//! Reads in each order and in the past, the versions of a key, and ranges that are too large for an entry.
+//! Tests sorted and historical reads, key versions, and ranges that are too large to delete in one entry.
 
 use super::reference::KEYS_AT_ONCE;
 use super::*;
@@ -9,7 +9,7 @@ fn read(rig: &Rig, sorted: &Sorted) -> Result<ReadResponse, ReadError> {
     rig.store.read(&ReadRequest { group: GROUP, epoch: 1, min_index: 0, query })
 }
 
-/// Reads a range page by page.
+/// Reads a range page by page, and compares it with the model.
 fn check_sorted(rig: &Rig, mut sorted: Sorted) {
     let model = &rig.model;
     let items = model.at(sorted.revision.unwrap_or(model.revision));
@@ -20,7 +20,7 @@ fn check_sorted(rig: &Rig, mut sorted: Sorted) {
     let mut left = &expected[..];
     loop {
         let page = read(rig, &sorted).unwrap();
-        assert!(left.starts_with(&page.items), "{sorted:?} gives {page:?}, not {left:?}");
+        assert!(left.starts_with(&page.items), "{sorted:?} returned {page:?}, expected a prefix of {left:?}");
         left = &left[page.items.len()..];
         assert!(page.items.len() <= sorted.limit as usize);
         assert_eq!(page.more, !left.is_empty(), "{sorted:?}");
@@ -33,7 +33,7 @@ fn check_sorted(rig: &Rig, mut sorted: Sorted) {
     }
 }
 
-/// The changes of a key since its oldest revision, and what it held then.
+/// Checks a key's versions: its value at the oldest readable revision, and all later changes.
 fn check_versions(rig: &Rig, key: &Bytes, limit: u32) {
     let oldest = rig.oldest(key);
     let since = rig.model.changes.iter().filter(|it| it.key == key && it.revision > oldest);
@@ -51,7 +51,7 @@ fn check_versions(rig: &Rig, key: &Bytes, limit: u32) {
         for told in &page {
             let mut changes = rig.model.changes.iter();
             let made = changes.find(|it| (it.revision, &it.key) == (told.revision, key));
-            assert!(made.is_none_or(|made| made.by == told.by), "{told:?} was {made:?}");
+            assert!(made.is_none_or(|made| made.by == told.by), "{told:?} has a different user than {made:?}");
         }
         found.extend(page.into_iter().map(|it| (it.revision, it.item)));
         if !more {

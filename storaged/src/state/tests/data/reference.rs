@@ -1,4 +1,4 @@
-//! What the entries of level 3 mean, in maps.
+//! A map-based reference model of the operations of format level 3.
 
 use super::*;
 use crate::state::apply::txn::validation::WRITTEN_TWICE;
@@ -6,7 +6,7 @@ use mareedb_ipc::wire::lasting::command::TxnResult;
 use std::cmp::Reverse;
 
 pub(super) const GRACE_MS: u64 = 500;
-/// Keys that an entry deletes or ends without naming them.
+/// The maximum number of keys that one entry removes by range deletion or expiry.
 pub(super) const KEYS_AT_ONCE: usize = 4096;
 const STEP_MS_MAX: u64 = 15_000;
 
@@ -18,31 +18,31 @@ pub(super) struct Lease {
     pub(super) ttl_ms: u64,
     pub(super) due_ms: u64,
     pub(super) unix_ms: u64,
-    /// Its place among all that is due.
+    /// The time of the next expiry check, which determines the lease's position in the expiry queue.
     pub(super) look_ms: u64,
-    /// Once it has ended: whether by expiry.
+    /// `Some(true)` if the lease has expired, `Some(false)` if it was revoked, and `None` while it is live.
     pub(super) ended: Option<bool>,
 }
 
 #[derive(Clone, Default)]
 pub(super) struct Model {
     pub(super) now: Items,
-    /// The user of the write at hand.
+    /// The user who issued the current write.
     pub(super) by: String,
     pub(super) leases: BTreeMap<u64, Lease>,
-    /// All since `since`, in order, with both items.
+    /// All changes after `since`, in order, each with the new and the previous item.
     pub(super) changes: Vec<Change>,
     pub(super) since: Revision,
-    /// Of each retained prefix how long its history is, and since when.
+    /// The retention period of each retained prefix, and the revision at which retention started.
     pub(super) retained: BTreeMap<Bytes, (u64, Revision)>,
     /// Each entry's revision and logged time.
     pub(super) moments: Vec<(Revision, u64)>,
     pub(super) revision: Revision,
     pub(super) clock_ms: u64,
     unix_ms: u64,
-    /// The changes of the entry at hand.
+    /// The changes made by the current entry.
     written: BTreeMap<Bytes, Change>,
-    /// Those of them that it has put since others have ended.
+    /// The keys that the current entry has written through the `on_expiry` of other keys.
     put_by_ends: Vec<Bytes>,
 }
 
@@ -55,7 +55,7 @@ fn twice() -> Outcome {
 }
 
 impl Model {
-    /// Begins an entry.
+    /// Advances the revision and the clocks for a new entry.
     pub(super) fn pass(&mut self, unix_ms: u64, elapsed_ms: u32) {
         self.revision = Revision::from_unix_ms(unix_ms).max(self.revision.next());
         self.unix_ms = unix_ms;
@@ -71,7 +71,7 @@ impl Model {
         }
     }
 
-    /// The revision that was the newest one so long ago.
+    /// Returns the revision that was current `ms` of logged time ago.
     pub(super) fn revision_before(&self, ms: u64) -> Revision {
         let now = self.moments.last().map_or(0, |(_, now)| *now);
         let then = self.moments.iter().rfind(|(_, at)| at + ms <= now);
@@ -89,7 +89,7 @@ impl Model {
         items
     }
 
-    /// An item as reads have it.
+    /// Returns an item as a read reports it, with the expiry time of its lease.
     fn shown(&self, item: &Item) -> Item {
         let mut item = item.clone();
         if let Some(expiry) = &mut item.expiry
@@ -117,7 +117,7 @@ impl Model {
         self.now.values().filter(has_it).map(|item| item.key.clone()).collect()
     }
 
-    /// All that can end, in its order: the time, and 0 with a key or a lease.
+    /// Returns the expiry queue in order. A key appears as (time, 0, key), and a lease as (time, id, empty key).
     pub(super) fn due(&self) -> Vec<(u64, u64, Bytes)> {
         let keys = self.now.values().filter_map(|item| {
             let expiry = item.expiry.as_ref().filter(|expiry| expiry.lease == 0)?;
@@ -169,7 +169,7 @@ impl Model {
         }
     }
 
-    /// Writes or deletes a key. Returns whether it was there.
+    /// Writes or deletes a key. Returns whether the key existed.
     fn set(&mut self, key: &Bytes, new: Option<(Bytes, Option<Expiry>)>, is_expiry: bool) -> Result<bool, Outcome> {
         if self.written.contains_key(key) {
             return Err(twice());
@@ -261,8 +261,8 @@ impl Model {
                 self.retained.entry(prefix.clone()).or_insert((*history_ms, self.revision));
                 OpResult::Done
             }
-            Op::Restore(_) | Op::AbandonRestore => unreachable!("a model is copied, not restored"),
-            Op::AdoptLease { .. } | Op::ExpireLeases { .. } => unreachable!("a model is not split"),
+            Op::Restore(_) | Op::AbandonRestore => unreachable!("restores are not modelled"),
+            Op::AdoptLease { .. } | Op::ExpireLeases { .. } => unreachable!("splits are not modelled"),
         })
     }
 
@@ -306,7 +306,7 @@ impl Model {
         Ok(OpResult::Take { item, moved_to })
     }
 
-    /// `false`: it has to wait for the next entry.
+    /// Removes a key and performs its `on_expiry` write. Returns `false` if the key must wait for the next entry.
     fn end_key(&mut self, key: &Bytes, is_expiry: bool) -> bool {
         if self.written.contains_key(key) {
             return true;
@@ -326,7 +326,7 @@ impl Model {
         true
     }
 
-    /// `false`: some of its keys are left.
+    /// Removes a lease and its keys. Returns `false` if some keys remain.
     fn end_lease(&mut self, id: u64) -> bool {
         let lease = self.leases.get_mut(&id).unwrap();
         lease.look_ms = lease.look_ms.min(self.clock_ms);
@@ -338,7 +338,7 @@ impl Model {
         is_gone
     }
 
-    /// `false`: more is due.
+    /// Expires the keys and leases that are due. Returns `false` if some remain.
     fn end_due(&mut self) -> bool {
         let now_ms = self.clock_ms;
         let mut due = self.due().into_iter().take_while(|(at_ms, ..)| *at_ms <= now_ms);

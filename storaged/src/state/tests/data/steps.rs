@@ -1,13 +1,13 @@
-//! Random entries over a few keys, so that they meet.
+//! Generates random entries on a small key space, so that they often affect the same keys.
 
 use super::*;
 
-/// All but the first one may get a longer history.
+/// The key prefixes. All but the first may become retained prefixes.
 pub(super) const PREFIXES: [&str; 3] = ["a/", "q/", "r/"];
 pub(super) const ORDERS: [Order; 4] = [Order::Key, Order::KeyDescending, Order::Newest, Order::Oldest];
 const RETAINED_MS: u64 = 6_000;
 
-/// SplitMix64.
+/// A SplitMix64 random number generator.
 pub(super) struct Dice(pub(super) u64);
 
 impl Dice {
@@ -26,20 +26,20 @@ impl Dice {
         all[self.below(u32::try_from(all.len()).unwrap()) as usize].clone()
     }
 
-    /// Some are the beginning of others, and some have a zero byte.
+    /// Returns a random key. Some keys are prefixes of others, and some contain a zero byte.
     pub(super) fn key(&mut self, prefix: &str) -> Bytes {
         let prefix = if prefix.is_empty() { self.pick(&PREFIXES) } else { prefix };
         [prefix, self.pick(&["", "\0", "1", "2"])].concat().into()
     }
 
-    /// A range of keys with this prefix, which may be empty.
+    /// Returns a random, possibly empty, key range under `prefix`.
     pub(super) fn range(&mut self, prefix: &'static str) -> (Bytes, Bytes) {
         let (start, end) = whole(prefix);
         let start = if self.one_in(3) { self.key(prefix) } else { start };
         (start, if self.one_in(3) { self.key(prefix) } else { end })
     }
 
-    /// Large ones rest in files of their own.
+    /// Returns a random value. The large ones are stored in value files.
     fn value(&mut self) -> Bytes {
         vec![self.pick(b"xyz"); self.pick(&[0, 1, 1, 30])].into()
     }
@@ -48,7 +48,7 @@ impl Dice {
         100 * u64::from(1 + self.below(12))
     }
 
-    /// Mostly one that there is.
+    /// Returns a lease id, usually that of an existing lease.
     fn lease(&mut self, model: &Model) -> u64 {
         let all: Vec<u64> = model.leases.keys().copied().collect();
         if all.is_empty() || self.one_in(10) { 1 } else { self.pick(&all) }
@@ -116,12 +116,12 @@ impl Dice {
     }
 }
 
-/// The range of one of the prefixes, or of the empty one.
+/// Returns the key range of one of `PREFIXES`, or of the empty prefix.
 pub(super) fn whole(prefix: &'static str) -> (Bytes, Bytes) {
     (prefix.into(), prefix.replace('/', "0").into())
 }
 
-/// Logs one more entry.
+/// Logs one random entry.
 pub(super) fn next(rig: &mut Rig, dice: &mut Dice) {
     let model = &rig.model;
     let txn = match dice.below(40) {
@@ -141,7 +141,7 @@ pub(super) fn next(rig: &mut Rig, dice: &mut Dice) {
             failure: dice.branch(model),
         },
     };
-    // Multiples of the same time as TTLs, so that entries come at the very end of one.
+    // Time advances in the same units as TTLs, so that some entries fall exactly on an expiry time.
     let elapsed_ms = if dice.one_in(150) { 20_000 } else { 100 * dice.below(3) };
     rig.propose(elapsed_ms, txn);
 }

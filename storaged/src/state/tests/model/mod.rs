@@ -13,7 +13,8 @@ const SESSION_TTL_MS: u64 = 1_500;
 const KEYS_MAX: usize = 5;
 const HISTORY_MS: u64 = 2_000;
 
-/// Settings that leaders log, the first until one has. Each has smaller and larger values than the others.
+/// Returns one of the rule sets that leaders log. Set 0 applies until a leader has logged one. Switching between sets
+/// raises some limits and lowers others.
 fn declared(number: u8) -> Rules {
     let by = u64::from(number % 3);
     Rules {
@@ -67,7 +68,7 @@ fn command(action: &Do, model: &mut Model) -> Option<Command> {
     })
 }
 
-/// All items of a store, as of a revision.
+/// Returns all items of a store as of a revision.
 fn all_items(store: &Store, revision: Option<Revision>) -> Result<Vec<Item>, ReadError> {
     read_all(store, revision).map(|response| response.items)
 }
@@ -104,7 +105,7 @@ fn check_past(
     Ok(())
 }
 
-/// A snapshot that is held open: its id, its description, the past that it shows, and the oldest revision of that.
+/// An open snapshot: its id, its metadata, the expected history, and its oldest readable revision.
 type Held = (RandomId, SnapshotMeta, Vec<(Revision, BTreeMap<Bytes, Version>)>, Revision);
 
 proptest! {
@@ -113,7 +114,8 @@ proptest! {
     #[test]
     fn a_store_is_a_map_with_a_memory(steps in prop::collection::vec(a_step(), 1..80), batch in 1usize..9) {
         let (first_dir, second_dir) = (TempDir::new().unwrap(), TempDir::new().unwrap());
-        // One is flushed, merged, restarted or copied after entries; the other only applies, in batches.
+        // The first store is flushed, compacted, restarted or copied between entries. The second only applies entries,
+        // in batches.
         let mut first = fresh(first_dir.path());
         let second = fresh(second_dir.path());
         let mut model = Model::new();
@@ -181,7 +183,7 @@ proptest! {
                     for (revision, state) in &model.past {
                         let found = all_items(&first, Some(*revision));
                         if !matches!(found, Err(ReadError::Compacted { .. } | ReadError::FutureRevision { .. })) {
-                            prop_assert_eq!(found, Ok(items(state)), "SM-6: {}, before the log is applied", revision);
+                            prop_assert_eq!(found, Ok(items(state)), "SM-6: {}, before the log is replayed", revision);
                         }
                     }
                     let from = persisted.last_applied.map_or(0, |at| usize::try_from(at.index).unwrap() + 1);
@@ -196,7 +198,7 @@ proptest! {
                     check_past(&third, &model.past, model.oldest)?;
                     drop(third);
                     let third = Store::open(rules(dir.path())).unwrap();
-                    prop_assert_eq!(third.digest(GROUP), first.digest(GROUP), "an installed state is durable");
+                    prop_assert_eq!(third.digest(GROUP), first.digest(GROUP), "an installed snapshot should be durable");
                     prop_assert_eq!(third.applied(GROUP), first.applied(GROUP));
                 }
             }
@@ -208,7 +210,7 @@ proptest! {
                 prop_assert_eq!(first.digest(GROUP), second.digest(GROUP), "DET-1");
             }
         }
-        // Old revisions can be read on both, whatever was collected; those before the oldest one are refused.
+        // Both stores serve all retained revisions, regardless of garbage collection, and reject older ones.
         let oldest = model.oldest;
         let elections: Vec<_> = model.elections.iter().rev().cloned().collect();
         for store in [&first, &second] {
@@ -228,7 +230,7 @@ proptest! {
                 }
             }
         }
-        // Applied again, an entry gives the outcome that its session has kept, and changes nothing.
+        // Reapplying an entry returns the outcome stored in its session and changes nothing.
         let before = first.digest(GROUP);
         let again = first.apply(GROUP, &log, 0).unwrap();
         prop_assert_eq!(again.len(), log.iter().filter(|entry| matches!(entry.body, EntryBody::Normal(_))).count());

@@ -1,4 +1,4 @@
-//! The model: keeps every version of every key in maps.
+//! A reference model that stores every version of every key in maps.
 
 use super::*;
 use std::collections::BTreeSet;
@@ -75,7 +75,7 @@ impl Model {
     pub(super) fn apply(&mut self, stamp: Stamp, command: &Command) -> Outcome {
         let before = (self.logged_ms, Revision(self.clock));
         let outcome = self.run(stamp, command);
-        // Versions can be read since the newest mark that is long enough ago.
+        // History is readable from the newest mark that is at least one retention period old.
         let (now, keep) = (self.logged_ms, self.rules.history_ms);
         let last = self.marks.last();
         if last.is_none_or(|(at, _)| now - at >= (keep / 8).max(1)) {
@@ -91,7 +91,8 @@ impl Model {
         outcome
     }
 
-    /// While there is room, expired keys stay for a second: a leader with a longer time to live finds them live again.
+    /// Removes expired idempotency keys. Below the key limit they stay for another second, during which a leader with a
+    /// longer TTL makes them live again.
     fn expire_keys(&mut self) {
         let horizon = self.logged_ms.saturating_sub(self.rules.idempotency_ttl_ms);
         let full = self.keys.len() as u64 >= self.rules.idempotency_keys_max;
@@ -125,10 +126,10 @@ impl Model {
             | Command::EndSplit { .. }
             | Command::Sweep
             | Command::Advance { .. }
-            | Command::WriteAfter { .. } => unreachable!("the tests of splits have partitions"),
-            Command::WriteBy { .. } => unreachable!("the tests of level 3 have users"),
-            Command::Seal => unreachable!("the tests of the chain have seals"),
-            Command::Signed { .. } => unreachable!("the tests of BFT mode have signed writes"),
+            | Command::WriteAfter { .. } => unreachable!("partition commands are tested in `split`"),
+            Command::WriteBy { .. } => unreachable!("writes with a user are tested in `data`"),
+            Command::Seal => unreachable!("seals are tested in `chain`"),
+            Command::Signed { .. } => unreachable!("signed writes are tested in `bft`"),
             Command::Raise { level } => {
                 self.level = self.level.max(*level);
                 Outcome::Raised { level: self.level }

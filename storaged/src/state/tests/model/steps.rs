@@ -1,4 +1,4 @@
-//! Random entries, and random events between them.
+//! Generates random entries, and random events between them.
 
 use super::*;
 use mareedb_ipc::wire::lasting::command::LEVEL;
@@ -10,14 +10,14 @@ pub(super) enum Do {
     Raise(u32),
     Blank,
     Membership(u8),
-    /// A leader's `Lead`, in a new term or, after its restart, in the same.
+    /// A `Lead` command, in a new term or, after the leader has restarted, in the same term.
     Lead {
         rules: u8,
         restored: bool,
     },
     Write {
         session: u128,
-        /// The request number: 0 is the next one, others are so far below it.
+        /// Selects the request number: 0 allocates a new one, and any other value is subtracted from the latest one.
         back: u64,
         /// How far the low-water mark lies below the request number.
         window: u64,
@@ -45,7 +45,7 @@ fn small_key() -> impl Strategy<Value = Bytes> {
 }
 
 fn an_op() -> impl Strategy<Value = Op> {
-    // The longer ones are large enough for a file of their own kind.
+    // The longer values are large enough to be stored in a value file.
     let value = prop_oneof![
         4 => prop::collection::vec(any::<u8>(), 0..4),
         1 => prop::collection::vec(any::<u8>(), 16..20),
@@ -82,7 +82,7 @@ fn a_txn() -> impl Strategy<Value = Txn> {
         .prop_map(|(compare, success, failure)| Txn { compare, success, failure })
 }
 
-/// An entry, the logged time before it, a jump of the wall clock, and an event after it.
+/// Generates an entry, the logged time that elapses before it, a wall-clock jump, and an event that follows it.
 pub(super) fn a_step() -> impl Strategy<Value = (Do, u32, i64, Event)> {
     let action = prop_oneof![
         2 => (0..SESSIONS).prop_map(Do::Open),

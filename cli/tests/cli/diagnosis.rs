@@ -1,4 +1,4 @@
-//! `doctor` and `debug bundle` on machines where something is wrong.
+//! Tests `doctor` and `debug bundle` on misconfigured or unhealthy machines.
 
 use crate::fake::{Fake, Mode, cli};
 use flate2::read::GzDecoder;
@@ -14,7 +14,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::process::{Child, Command, Output, Stdio};
 
-/// Runs the client for a configuration file.
+/// Runs the CLI with the given configuration file.
 fn run(file: &Path, arguments: &[&str]) -> Output {
     Command::new(env!("CARGO_BIN_EXE_maree-db-cli"))
         .arg("--config")
@@ -26,13 +26,13 @@ fn run(file: &Path, arguments: &[&str]) -> Output {
         .unwrap()
 }
 
-/// A port that nobody listens on.
+/// Returns an unused port.
 fn free_port() -> u16 {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     listener.local_addr().unwrap().port()
 }
 
-/// The settings of a node on loopback.
+/// Returns the configuration of a single node on loopback.
 fn settings(data_dir: &Path, rest_port: u16) -> String {
     format!(
         "[server]\ndata_dir = \"{}\"\nlisten_addr = \"127.0.0.1\"\nrest_port = {rest_port}\n[cluster]\nconsensus_port = {}\n",
@@ -41,7 +41,7 @@ fn settings(data_dir: &Path, rest_port: u16) -> String {
     )
 }
 
-/// The settings of the node that listens at `endpoint`, which has another node in its cluster.
+/// Returns the configuration of a node that listens at `endpoint` and has `other` as its peer.
 fn settings_of(endpoint: &str, data_dir: &Path, other: &str) -> String {
     let (_, port) = endpoint.rsplit_once(':').unwrap();
     let rest_port = free_port();
@@ -51,7 +51,7 @@ fn settings_of(endpoint: &str, data_dir: &Path, other: &str) -> String {
     )
 }
 
-/// The findings of a check, each with its level and its text.
+/// Returns the level and the message of each finding of `check`.
 fn findings(output: &Output, check: &str) -> Vec<(String, String)> {
     let report: Value = serde_json::from_slice(&output.stdout).unwrap();
     let text = |finding: &Value, field: &str| finding[field].as_str().unwrap().to_owned();
@@ -94,7 +94,7 @@ fn a_file_from_another_system_and_a_port_that_is_taken() {
     let file = dir.path().join("maree-db.toml");
     let taken = TcpListener::bind("127.0.0.1:0").unwrap();
     let port = taken.local_addr().unwrap().port();
-    // With a byte-order mark and the line ends of Windows.
+    // Write the file with a byte-order mark and Windows line endings.
     let text = settings(&dir.path().join("data"), port).replace('\n', "\r\n");
     fs::write(&file, format!("\u{feff}{text}")).unwrap();
     let output = doctor(&file);
@@ -103,13 +103,13 @@ fn a_file_from_another_system_and_a_port_that_is_taken() {
     let expected = format!("another program listens on 127.0.0.1:{port}");
     assert_eq!(ports[0], ("bad".to_owned(), expected));
     assert_eq!(output.status.code(), Some(12));
-    // With a time service or without one: there is no other node whose clock could differ.
+    // A missing time service is not a problem, because a single node has no peer whose clock could differ.
     let clock = &findings(&output, "clock")[0];
     assert!(matches!(&*clock.0, "ok" | "note"), "{clock:?}");
     let speed = findings(&output, "disk speed");
     assert!(speed[0].1.contains("durable writes of 4 KiB"), "{speed:?}");
     let left: Vec<_> = fs::read_dir(dir.path()).unwrap().collect();
-    assert_eq!(left.len(), 1, "only the settings: {left:?}");
+    assert_eq!(left.len(), 1, "only the configuration file should remain: {left:?}");
 }
 
 #[test]
@@ -138,10 +138,10 @@ fn a_daemon_that_keeps_dying_is_told() {
     let found = findings(&doctor(&file), "daemons");
     assert_eq!((found.len(), &*found[0].0), (1, "warn"), "{found:?}");
     let what = &found[0].1;
-    assert!(what.starts_with("storaged was started again 13 times") && what.ends_with("(SIGKILL)"), "{what}");
+    assert!(what.starts_with("storaged restarted 13 times") && what.ends_with("(SIGKILL)"), "{what}");
 }
 
-/// A process that is stopped until the test ends.
+/// A child process that is stopped with SIGSTOP and killed on drop.
 struct Stopped(Child);
 
 impl Stopped {
@@ -165,7 +165,7 @@ impl Drop for Stopped {
 fn a_node_that_is_frozen_is_not_taken_for_another_program() {
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("maree-db.toml");
-    // This process is the node: it has the lock and the port, and answers nothing.
+    // The test process acts as the node: it holds the lock and the port, but never responds.
     let (_listener, endpoint) = crate::fake::stopped();
     let lock = fs::File::create(dir.path().join("LOCK")).unwrap();
     lock.lock().unwrap();
@@ -174,21 +174,21 @@ fn a_node_that_is_frozen_is_not_taken_for_another_program() {
     let output = doctor(&file);
     let found = findings(&output, "node");
     assert_eq!((found.len(), &*found[0].0), (1, "bad"), "{found:?}");
-    assert!(found[0].1.starts_with("this node does not answer"), "{found:?}");
+    assert!(found[0].1.starts_with("this node does not respond"), "{found:?}");
     let text = String::from_utf8(output.stdout).unwrap();
     assert!(text.contains(&format!("kill -CONT {}", daemon.0.id())), "{text}");
     let held = ("ok".to_owned(), format!("{endpoint} is held by this node"));
     let ports = findings(&doctor(&file), "ports");
     assert!(ports.contains(&held), "{ports:?}");
 
-    // Without the lock it is a stranger.
+    // Once the lock is released, the listener is reported as another program.
     drop(lock);
     let ports = findings(&doctor(&file), "ports");
     let other = format!("another program listens on {endpoint}");
     assert!(ports.contains(&("bad".to_owned(), other)), "{ports:?}");
 }
 
-/// The files of a bundle, without the folder that they are in.
+/// Returns the contents of a bundle's files, keyed by their path below the top-level directory.
 fn unpacked(path: &Path) -> BTreeMap<String, String> {
     let mut archive = tar::Archive::new(GzDecoder::new(fs::File::open(path).unwrap()));
     let mut files = BTreeMap::new();
@@ -224,11 +224,11 @@ fn a_bundle_has_what_there_is_and_says_what_is_missing() {
         assert!(files.contains_key(name), "{name}: {:?}", files.keys());
     }
     assert!(files["settings.json"].contains(&port.to_string()));
-    assert!(!files.values().any(|text| text.contains("12345678")), "comments");
-    // This one has no service for the status of nodes.
+    assert!(!files.values().any(|text| text.contains("12345678")), "comments should be omitted");
+    // This fake node does not implement the node status service.
     assert!(files["missing.json"].contains("nodes/node1/"), "{}", files["missing.json"]);
 
-    // Another one does not take its place.
+    // A second bundle must not overwrite the first.
     let whole = fs::read(&file).unwrap();
     let output = cli(&[&node.endpoint], &bundle).output().unwrap();
     assert_eq!(output.status.code(), Some(64), "{output:?}");

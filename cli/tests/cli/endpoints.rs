@@ -1,4 +1,5 @@
-//! Several endpoints: those that do not answer are skipped within `--timeout`, and only requests that may be sent again are.
+//! Tests failover between endpoints. Unresponsive nodes are skipped within `--timeout`, and a request is retried only
+//! if that is safe.
 
 use crate::fake::{Fake, KEYS, Mode, REVISION, cli, stopped};
 use std::process::Output;
@@ -49,7 +50,7 @@ fn a_node_without_a_quorum_or_with_broken_connections_is_skipped() {
         let (first, second) = (&lame.puts.lock().unwrap()[0], live.puts.lock().unwrap().pop());
         let second = second.unwrap();
         assert_eq!(first.idempotency_key, second.idempotency_key);
-        assert!(first.timeout_ms < 1_000, "its share: {first:?}");
+        assert!(first.timeout_ms < 1_000, "the first endpoint should get only part of the timeout: {first:?}");
     }
 }
 
@@ -71,7 +72,7 @@ fn a_read_without_an_answer_ends_with_2_within_its_timeout() {
 
 #[test]
 fn a_monitor_goes_on_without_an_answer() {
-    // Nobody listens on port 1.
+    // Nothing listens on port 1.
     let monitor = ["cluster", "monitor", "--interval", "1ms", "--count", "3"];
     for (format, of_output, of_error) in [("table", 3, 0), ("json", 0, 3)] {
         let arguments = [&monitor[..], &["-o", format]].concat();
@@ -79,7 +80,7 @@ fn a_monitor_goes_on_without_an_answer() {
         assert_eq!(output.status.code(), Some(2), "{format}: {output:?}");
         let count = |text: &[u8]| {
             let text = String::from_utf8_lossy(text);
-            text.matches("error: no node answers\n").count()
+            text.matches("error: no node responded\n").count()
         };
         assert_eq!(count(&output.stdout), of_output, "{format}: {output:?}");
         assert_eq!(count(&output.stderr), of_error, "{format}: {output:?}");
@@ -98,7 +99,7 @@ fn a_write_of_unknown_outcome_reports_its_idempotency_key() {
     let option = format!("--idempotency-key {sent}\n");
     assert!(text.contains(&option), "{text}");
 
-    // The command works as the error shows it, and a given key is reported, too.
+    // The retry that the error suggests succeeds. A user-supplied idempotency key is also reported.
     let live = Fake::start(Mode::Answers);
     let again = ["put", "k", "v", "--idempotency-key", &sent];
     let (output, _) = run(&[&live.endpoint], &again);
@@ -139,7 +140,7 @@ fn a_leadership_transfer_without_an_answer_is_not_sent_again() {
         assert_eq!(lame.transfers.lock().unwrap().len(), 1, "{mode:?}");
         assert_eq!(live.transfers.lock().unwrap().len(), 0, "{mode:?}");
     }
-    // It is sent to the next endpoint if the first one refuses the connection.
+    // A refused connection is safe to retry at the next endpoint.
     let endpoints = ["127.0.0.1:1", live.endpoint.as_str()];
     let (output, _) = run(&endpoints, &["cluster", "transfer-leadership"]);
     assert_eq!(output.status.code(), Some(0), "{output:?}");
@@ -159,6 +160,6 @@ fn a_scan_whose_pages_stop_continues_at_the_next_node() {
     let asked = &live.ranges.lock().unwrap()[0];
     assert_eq!(&asked.start[..], b"k2\0");
     assert_eq!(&asked.end[..], b"l");
-    assert_eq!(asked.revision, REVISION, "one state");
+    assert_eq!(asked.revision, REVISION, "the scan should resume at the same revision");
     assert!(took < Duration::from_secs(2) + SLACK, "{took:?}");
 }

@@ -1,4 +1,4 @@
-//! Checks that docs/cli.md lists the existing commands and options, and the exit codes of wrong usage.
+//! Checks that docs/cli.md lists all commands and options, and tests the exit codes for usage errors.
 
 use std::collections::BTreeSet;
 use std::process::{Command, Output};
@@ -9,13 +9,13 @@ fn help(arguments: &[&str]) -> String {
     String::from_utf8(output.stdout).unwrap()
 }
 
-/// The names under `Commands:`.
+/// Returns the names listed under `Commands:` in a help text.
 fn commands(help: &str) -> Vec<String> {
     help.lines()
         .skip_while(|line| *line != "Commands:")
         .skip(1)
         .take_while(|line| line.starts_with("  "))
-        // Lines with more indentation continue the text of the one above.
+        // Lines with deeper indentation continue the previous description.
         .filter(|line| !line.starts_with("   "))
         .filter_map(|line| line.split_whitespace().next())
         .filter(|name| *name != "help")
@@ -23,7 +23,7 @@ fn commands(help: &str) -> Vec<String> {
         .collect()
 }
 
-/// The long options that a help text lists.
+/// Returns the long options that a help text lists.
 fn options(help: &str) -> BTreeSet<String> {
     help.lines()
         .filter(|line| line.trim_start().starts_with('-'))
@@ -32,7 +32,7 @@ fn options(help: &str) -> BTreeSet<String> {
         .collect()
 }
 
-/// The long options that a text names.
+/// Returns the long options mentioned anywhere in `text`.
 fn named(text: &str) -> BTreeSet<String> {
     let part_of_one = |c: char| c == '-' || c.is_ascii_alphanumeric();
     text.split(|c| !part_of_one(c)).filter(|word| word.starts_with("--") && word.len() > 3).map(str::to_owned).collect()
@@ -48,7 +48,7 @@ fn the_page_lists_every_command_and_option() {
     assert!(everywhere.len() >= 5, "{top}");
     for option in &everywhere {
         let listed = rows.iter().any(|row| named(row).contains(option));
-        assert!(listed, "docs/cli.md lacks {option}");
+        assert!(listed, "docs/cli.md does not list {option}");
     }
     assert!(top.contains("MAREEDB_ENDPOINT") && page.contains("MAREEDB_ENDPOINT"));
 
@@ -60,10 +60,10 @@ fn the_page_lists_every_command_and_option() {
             let cell = row.trim_start_matches("| ").split(" | ").next();
             starts.iter().any(|start| cell.is_some_and(|cell| cell.contains(start)))
         });
-        let at = at.unwrap_or_else(|| panic!("docs/cli.md lacks {command:?}"));
+        let at = at.unwrap_or_else(|| panic!("docs/cli.md does not list {command:?}"));
         let own: BTreeSet<_> = &options(&help(command)) - &everywhere;
         let missing = &own - &named(rows[at]);
-        assert!(missing.is_empty(), "docs/cli.md, {command:?}: {missing:?}");
+        assert!(missing.is_empty(), "docs/cli.md does not list these options of {command:?}: {missing:?}");
         of_rows[at].get_or_insert_default().extend(own);
     };
     for name in &names {
@@ -92,7 +92,7 @@ fn wrong_usage_ends_with_64_and_an_unreachable_node_with_2() {
     for wrong in [&["paint"][..], &["put"], &["--timeout", "soon", "get", "k"], &["--endpoint", "a b", "get", "k"]] {
         assert_eq!(run(wrong).status.code(), Some(64), "{wrong:?}");
     }
-    // Nobody listens on port 1.
+    // Nothing listens on port 1.
     let output = run(&["--endpoint", "127.0.0.1:1", "get", "k"]);
     assert_eq!(output.status.code(), Some(2), "{output:?}");
     let text = String::from_utf8_lossy(&output.stderr);

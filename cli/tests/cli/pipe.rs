@@ -1,14 +1,14 @@
-//! A command ends at once when the reader of its output closes the pipe.
+//! Tests that a command exits promptly when its output pipe is closed.
 
 use crate::fake::{Fake, Mode, cli};
 use std::io::{BufRead, BufReader};
 use std::process::ExitStatus;
 use std::time::{Duration, Instant};
 
-/// Longest wait for the end of a command, for busy machines.
+/// Maximum wait for a command to exit. Allows for busy machines.
 const EXIT_LIMIT: Duration = Duration::from_secs(20);
 
-/// Reads one line, as `head -1` does, and waits for the end.
+/// Reads one line and closes the pipe, like `head -1`. Then waits for the command to exit.
 fn head(endpoint: &str, arguments: &[&str]) -> (String, ExitStatus) {
     let mut child = cli(&[endpoint], arguments).spawn().unwrap();
     let mut line = String::new();
@@ -22,7 +22,7 @@ fn head(endpoint: &str, arguments: &[&str]) -> (String, ExitStatus) {
         }
         if began.elapsed() > EXIT_LIMIT {
             child.kill().unwrap();
-            panic!("{arguments:?} goes on though nobody reads");
+            panic!("{arguments:?} is still running after its output pipe was closed");
         }
         std::thread::sleep(Duration::from_millis(20));
     }
@@ -33,7 +33,7 @@ fn a_scan_and_a_monitor_end_when_nobody_reads() {
     let node = Fake::start(Mode::Endless);
     let (line, status) = head(&node.endpoint, &["scan"]);
     assert_eq!((&*line, status.code()), ("k1\tvalue\n", Some(0)));
-    // At the next output, or before it if that is far away.
+    // The monitor exits at its next refresh, or earlier if the interval is long.
     for interval in ["1ms", "60s"] {
         let monitor = ["cluster", "monitor", "--interval", interval];
         let (line, status) = head(&node.endpoint, &monitor);

@@ -1,4 +1,4 @@
-//! The monitor on a terminal: it answers to keys, follows the size, and leaves the terminal as it was, whatever ends it.
+//! Tests the monitor on a pseudo-terminal: key handling, resizing, and restoring the terminal on every kind of exit.
 
 use crate::fake::{Fake, Mode, cli};
 use nix::libc;
@@ -13,13 +13,13 @@ use std::process::Child;
 use std::sync::mpsc::{Receiver, channel};
 use std::time::{Duration, Instant};
 
-/// For busy machines.
+/// Maximum wait for expected output. Allows for busy machines.
 const PATIENCE: Duration = Duration::from_secs(30);
 
 struct Terminal {
-    /// Our side: what is written here are keys.
+    /// The master side of the terminal. Bytes written here reach the monitor as key presses.
     keys: File,
-    /// The monitor's side.
+    /// The slave side of the terminal, used by the monitor.
     side: OwnedFd,
     before: Termios,
     output: Receiver<Vec<u8>>,
@@ -53,14 +53,14 @@ impl Terminal {
         Terminal { keys, side: pair.slave, before, output, seen: String::new(), child }
     }
 
-    /// Waits until this text was drawn since the last wait.
+    /// Waits until `text` appears in the output received since the previous wait.
     fn await_text(&mut self, text: &str) {
         let began = Instant::now();
         while !self.seen.contains(text) {
             let left = PATIENCE.saturating_sub(began.elapsed());
             match self.output.recv_timeout(left) {
                 Ok(bytes) => self.seen.push_str(&String::from_utf8_lossy(&bytes)),
-                Err(_) => panic!("'{text}' is not drawn: {:?}", self.seen),
+                Err(_) => panic!("'{text}' was not drawn: {:?}", self.seen),
             }
         }
         self.seen.clear();
@@ -74,9 +74,9 @@ impl Terminal {
         kill(Pid::from_raw(self.child.id().cast_signed()), signal).unwrap();
     }
 
-    /// Waits for the end, and checks that the terminal is as it was.
+    /// Waits for the monitor to exit with `code`, and checks that it restored the terminal.
     fn end(mut self, code: i32) {
-        // The other screen is left, and the cursor shown.
+        // The monitor leaves the alternate screen and shows the cursor.
         self.await_text("\u{1b}[?1049l");
         assert_eq!(self.child.wait().unwrap().code(), Some(code));
         assert_eq!(tcgetattr(&self.side).unwrap(), self.before);
@@ -85,7 +85,7 @@ impl Terminal {
 
 impl Drop for Terminal {
     fn drop(&mut self) {
-        // It has ended, unless a test has failed.
+        // The monitor has already exited unless the test failed.
         let _ = self.child.kill();
         let _ = self.child.wait();
     }
@@ -107,10 +107,10 @@ fn it_answers_to_keys_and_follows_the_size() {
     terminal.press("x");
     terminal.await_text("Monitor");
     let larger = size(40, 120);
-    // SAFETY: the call reads a Winsize, which is valid for it.
+    // SAFETY: the ioctl only reads a `Winsize`, and `larger` is valid for the duration of the call.
     let set = unsafe { libc::ioctl(terminal.keys.as_raw_fd(), libc::TIOCSWINSZ, &raw const larger) };
     assert_eq!(set, 0);
-    // The terminal is not its controlling one, so that the kernel does not tell it.
+    // The kernel sends no SIGWINCH, because this is not the monitor's controlling terminal.
     terminal.signal(Signal::SIGWINCH);
     // The last line has moved to line 40.
     terminal.await_text("\u{1b}[40;2H");

@@ -1,4 +1,4 @@
-//! Runs rounds until the time is over, writes their results, and keeps the evidence of violations.
+//! Runs rounds until the time limit, records their results, and saves the evidence for violations.
 
 use crate::cluster::{BackgroundTasks, Setup, TestCluster, copy_dir};
 use crate::contents::KeptKeys;
@@ -20,90 +20,92 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-/// Larger logs are emptied after a round without violations.
+/// Node logs above this size are truncated after a round without violations.
 const LOG_BYTES_MAX: u64 = 8 << 20;
-/// Rounds until the keys of an earlier one are read again.
+/// Number of rounds after which the retained keys of an earlier round are checked again.
 const RECHECK_AFTER: u64 = 10;
 
-/// What to run.
+/// Command-line options of a campaign.
 #[derive(Debug, clap::Args)]
 pub struct Args {
-    /// The seed of the first round; each further round has the next one.
+    /// Seed of the first round. It is incremented for each further round.
     #[arg(long, default_value_t = 1)]
     pub seed: u64,
-    /// How long to go on.
+    /// Duration of the campaign in minutes.
     #[arg(long, default_value_t = 10.0)]
     pub minutes: f64,
-    /// How many rounds at most.
+    /// Maximum number of rounds.
     #[arg(long)]
     pub rounds: Option<u64>,
-    /// Nodes.
+    /// Number of nodes.
     #[arg(long, default_value_t = 3, default_value_if("bft", "true", "7"), default_value_if("partitions", "true", "4"), value_parser = clap::value_parser!(u8).range(1..=9))]
     pub nodes: u8,
-    /// BFT mode, with seven nodes unless `--nodes` has more. The last two lie, in another way each round.
+    /// Run in BFT mode, with seven nodes unless `--nodes` specifies more. The last two are Byzantine, with a different
+    /// behaviour in each round.
     #[arg(long)]
     pub bft: bool,
-    /// Partitions with three replicas each, on four nodes unless `--nodes` says otherwise. They are split and moved, too.
+    /// Split and move partitions with three replicas each. Uses four nodes unless `--nodes` is given.
     #[arg(long, conflicts_with = "bft")]
     pub partitions: bool,
-    /// What protects the cluster. Without it the seed of each cluster's first round chooses.
+    /// Security mode of the cluster. By default, the seed of each cluster's first round selects it.
     #[arg(long, value_enum)]
     pub protection: Option<Protection>,
-    /// Faults: all, none, or a list of names and families, for example kill,net-oneway.
+    /// Faults to inject: all, none, or a list of names and families, for example kill,net-oneway.
     #[arg(long, default_value = "all")]
     pub faults: String,
-    /// Seconds of load in a round.
+    /// Duration of the load in each round, in seconds.
     #[arg(long, default_value_t = 10)]
     pub load_s: u64,
-    /// Operations a second at most.
+    /// Maximum number of operations per second.
     #[arg(long, default_value_t = 1200)]
     pub rate: u32,
-    /// Clients of a node. More of them than four have more objects, too.
+    /// Number of clients per node. Above four, the number of objects grows in proportion.
     #[arg(long, default_value_t = 4, value_parser = clap::value_parser!(u8).range(1..))]
     pub clients: u8,
     /// Directory for data and logs.
     #[arg(long, default_value = "target/chaos")]
     pub dir: PathBuf,
-    /// Appends a JSON line a round to this file.
+    /// Append one JSON line per round to this file.
     #[arg(long)]
     pub results: Option<PathBuf>,
-    /// Begins after the last seed in the file of results.
+    /// Resume after the last seed in the results file.
     #[arg(long, requires = "results")]
     pub resume: bool,
-    /// Goes on after a violation, with a new cluster.
+    /// Continue with a new cluster after a violation.
     #[arg(long)]
     pub keep_going: bool,
-    /// Keeps schedule and history of every round, not only of one with a violation.
+    /// Save the schedule and history of every round, including rounds without a violation.
     #[arg(long)]
     pub keep: bool,
-    /// Nodes on loopback addresses, without faults of the network. So it is also without root.
+    /// Run the nodes on loopback addresses, without network faults. This is implied when not running as root.
     #[arg(long)]
     pub loopback: bool,
-    /// Build the executables of the nodes first.
+    /// Build the node executables first.
     #[arg(long, hide = true)]
     pub build: bool,
-    /// A fault that the checks must find.
+    /// Plant a bug that the checks must detect.
     #[arg(long, value_enum, default_value_t = PlantedFault::None, num_args = 0..=1, default_missing_value = "lost-write")]
     pub plant: PlantedFault,
-    /// Prints the table that a file of results comes to, and does nothing else.
+    /// Print a summary table of a results file, and exit.
     #[arg(long, value_name = "FILE")]
     pub summary: Option<PathBuf>,
 }
 
-/// A cluster, and what is known of it from earlier rounds.
+/// A running cluster and the state carried over from its earlier rounds.
 struct Session {
     cluster: Arc<TestCluster>,
     cursors: LogCursors,
-    /// Keys of an earlier round, and the number of rounds since.
+    /// The retained keys of an earlier round, and the number of rounds since then.
     kept: Option<(KeptKeys, u64)>,
     _tasks: BackgroundTasks,
 }
 
-/// Runs rounds until the time is over.
+/// Runs rounds until the time limit or the round limit is reached.
 ///
 /// # Errors
-/// A promise was broken, or nothing can be run; the message says how to repeat it.
-#[allow(clippy::print_stdout, reason = "its output is its purpose")]
+/// Returns an error if the campaign cannot run, or if a guarantee was violated. In the latter case the message names
+/// the seeds that reproduce it.
+#[allow(clippy::print_stdout, reason = "the runner prints its results")]
 pub async fn campaign(args: &Args, server: &Path) -> Result<(), String> {
     let faults = parse_list(&args.faults)?;
     if args.bft && args.nodes < 7 {
@@ -114,13 +116,13 @@ pub async fn campaign(args: &Args, server: &Path) -> Result<(), String> {
     }
     let network = !args.loopback && Network::is_available();
     if !network && !args.loopback {
-        println!("without root's rights, ip, nsenter and /dev/net/tun: no faults of the network");
+        println!("skipping network faults: they require root, ip, nsenter and /dev/net/tun");
     }
     let to_text = |error: std::io::Error| error.to_string();
     let dir = std::path::absolute(&args.dir).map_err(to_text)?;
     let disks = Disk::is_available(&dir);
     if !disks {
-        println!("without root's rights, mkfs.ext4, mount and fsfreeze: no faults of the disk");
+        println!("skipping disk faults: they require root, mkfs.ext4, mount and fsfreeze");
     }
     let mut setup = Setup {
         server: server.to_owned(),
@@ -151,7 +153,7 @@ pub async fn campaign(args: &Args, server: &Path) -> Result<(), String> {
             None => {
                 let chosen = *Random::new(seed).fork("protection", 0).pick(Protection::value_variants());
                 setup.protection = args.protection.unwrap_or(chosen);
-                println!("a new cluster, with --protection {}", name_of(setup.protection));
+                println!("starting a new cluster with --protection {}", name_of(setup.protection));
                 let (cluster, tasks) = TestCluster::start(&setup).await?;
                 Session { cluster, cursors: LogCursors::default(), kept: None, _tasks: tasks }
             }
@@ -197,7 +199,7 @@ pub async fn campaign(args: &Args, server: &Path) -> Result<(), String> {
             println!("{text}");
             broken.push(seed);
             if !args.keep_going {
-                return Err(format!("a promise was broken with seed {seed}"));
+                return Err(format!("a guarantee was violated with seed {seed}"));
             }
         }
         seed += 1;
@@ -205,14 +207,14 @@ pub async fn campaign(args: &Args, server: &Path) -> Result<(), String> {
     if let Some(session) = running {
         session.cluster.stop()?;
     }
-    if broken.is_empty() { Ok(()) } else { Err(format!("promises were broken with the seeds {broken:?}")) }
+    if broken.is_empty() { Ok(()) } else { Err(format!("guarantees were violated with seeds {broken:?}")) }
 }
 
 fn summary_line(round: &Round) -> String {
     let line = &round.line;
     let faults: u64 = line.faults.values().sum();
     let worst = line.gaps_ms.values().flatten().max();
-    let liars = round.lie.map(|lie| format!("liars {lie}, ")).unwrap_or_default();
+    let liars = round.lie.map(|lie| format!("Byzantine behaviour {lie}, ")).unwrap_or_default();
     format!(
         "seed {}: {liars}{} {faults} faults, {:?}, worst gap {} ms, healed in {} ms, undecided {}: {}",
         line.seed,
@@ -221,11 +223,11 @@ fn summary_line(round: &Round) -> String {
         worst.map_or("-".to_owned(), u64::to_string),
         line.heal_ms,
         line.undecided,
-        if line.violations.is_empty() { "holds".to_owned() } else { format!("BROKEN: {}", line.violations.join(", ")) }
+        if line.violations.is_empty() { "passed".to_owned() } else { format!("FAILED: {}", line.violations.join(", ")) }
     )
 }
 
-/// Writes schedule, history and findings to a directory.
+/// Writes a round's schedule, history and findings to a directory.
 fn save(round: &Round, to: &Path) -> std::io::Result<()> {
     std::fs::create_dir_all(to)?;
     let schedule = serde_json::to_string_pretty(&round.schedule)?;
@@ -240,7 +242,7 @@ fn save(round: &Round, to: &Path) -> std::io::Result<()> {
     std::io::Write::flush(&mut file)
 }
 
-/// A round's violations, and the command that repeats it.
+/// Formats a round's violations and the command that reruns the round.
 fn failure_report(round: &Round, args: &Args, protection: Protection, saved: &Path) -> String {
     let first: Vec<String> = round
         .findings
@@ -253,7 +255,7 @@ fn failure_report(round: &Round, args: &Args, protection: Protection, saved: &Pa
         .collect();
     let schedule = serde_json::to_string(&round.schedule).unwrap_or_else(|error| error.to_string());
     format!(
-        "BROKEN with seed {seed}:\n{}\nschedule: {schedule}\nkept in {}\nrepeat it: cargo chaos --seed {seed} --rounds 1 --nodes {} --faults {} --load-s {} --rate {} --clients {}{} --protection {}",
+        "FAILED with seed {seed}:\n{}\nschedule: {schedule}\nsaved in {}\nto reproduce: cargo chaos --seed {seed} --rounds 1 --nodes {} --faults {} --load-s {} --rate {} --clients {}{} --protection {}",
         first.join("\n"),
         saved.display(),
         args.nodes,

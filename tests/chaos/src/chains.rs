@@ -1,4 +1,5 @@
-//! Checks of TamperLock in every round: the heads that nodes had are in the chain that all end with, and no honest node goes into quarantine.
+//! TamperLock checks for every round. Each chain head observed on a node must be part of the final chain, and no honest
+//! node may be quarantined.
 
 use crate::cluster::TestCluster;
 use crate::fault::{self, Action};
@@ -11,10 +12,10 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 const LOOK_PAUSE: Duration = Duration::from_secs(1);
-/// What storaged logs when a quarantine begins.
-pub(crate) const QUARANTINE: &str = "copy goes into quarantine";
+/// Part of the message that storaged logs when it quarantines a replica.
+pub(crate) const QUARANTINE: &str = "goes into quarantine: ";
 
-/// A head that a node had.
+/// A chain head observed on a node.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Head {
     group: u64,
@@ -22,12 +23,13 @@ struct Head {
     root: String,
 }
 
-/// The heads that nodes had during a round.
+/// The chain heads observed during a round.
 #[derive(Debug, Default)]
 pub struct Heads(BTreeSet<Head>);
 
 impl Heads {
-    /// Takes each node's heads once a second, for so long. Not while a state machine is made to differ.
+    /// Samples each node's chain heads once a second for the given time. Samples are discarded while a fault has made a
+    /// state machine diverge.
     pub async fn watch(cluster: &TestCluster, time: Duration) -> Heads {
         let (mut heads, end) = (Heads::default(), Instant::now() + time);
         while Instant::now() < end {
@@ -42,7 +44,7 @@ impl Heads {
         heads
     }
 
-    /// Adds the heads of the node that has given this status.
+    /// Adds the heads from one node's TamperLock status.
     fn add(&mut self, status: &Value) {
         let chains = status["groups"].as_array().into_iter().flatten();
         self.0.extend(chains.filter_map(|chain| {
@@ -54,17 +56,17 @@ impl Heads {
         }));
     }
 
-    /// TL-1: each node of a healed cluster has each of the heads in its chain.
+    /// Checks that the chains of every node in the healed cluster contain all observed heads (TL-1).
     ///
     /// # Errors
-    /// One has another root for that size, or gives none within [`HEAL_LIMIT`].
+    /// Returns a finding if a node has a different root at a head's size, or returns no root within [`HEAL_TIMEOUT`].
     pub async fn check(&self, cluster: &TestCluster) -> Result<(), Finding> {
         for head @ Head { group, size, .. } in &self.0 {
             let path = format!("/v1/tamperlock/{group}/consistency?from={size}&to={size}");
             for at in 0..cluster.count() {
                 let root = await_root(cluster, at, &path).await?;
                 if root != head.root {
-                    let why = format!("a node had {head:?}, node{} has {root} there", at + 1);
+                    let why = format!("observed {head:?}, but node{} has root {root} at that size", at + 1);
                     return Err(Finding::new("TL-1", why));
                 }
             }
@@ -82,11 +84,12 @@ async fn await_root(cluster: &TestCluster, at: usize, path: &str) -> Result<Stri
         }
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
-    let why = format!("node{} of a healed cluster does not answer {path}", at + 1);
+    let why = format!("node{} did not respond to {path} after the cluster was healed", at + 1);
     Err(Finding::new("LIVE-4", why))
 }
 
-/// The quarantines in the text of a node's log, unless a fault has tampered with that node. The log also has those that were too short to be seen.
+/// Returns a finding for each quarantine in a node's log, unless a fault tampered with that node. Unlike polling, the
+/// log also reveals short quarantines.
 pub(crate) fn false_alarms(text: &str, node: usize, happened: &[InjectedFault]) -> Vec<Finding> {
     let is_explained = happened.iter().any(|injected| {
         let action = fault::by_name(injected.kind).map(|fault| fault.action);
@@ -103,7 +106,7 @@ mod tests {
 
     #[test]
     fn a_quarantine_is_a_finding_unless_that_node_was_tampered_with() {
-        let text = "a line\nERROR this node's copy goes into quarantine: its files are damaged\n";
+        let text = "a line\nERROR this node's replica goes into quarantine: its files are damaged\n";
         let found = |kind, node| {
             let injected = InjectedFault { kind, node, victims: 1 << node, began_ms: 0, ended_ms: 1 };
             false_alarms(text, 1, &[injected]).len()

@@ -1,4 +1,4 @@
-//! The cluster under test: starts real nodes, restarts those that end, and watches who leads.
+//! The cluster under test. Starts real nodes, restarts them when they exit, and tracks the leader.
 
 use crate::judge::{Finding, Leaders};
 use crate::{liars, partitions};
@@ -16,31 +16,32 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 use tokio::task::JoinHandle;
 
-/// Time for a new cluster to be healthy.
+/// Maximum wait for a new cluster to become healthy.
 const START_LIMIT: Duration = Duration::from_secs(60);
-/// Longer than any operation holds a node's lock.
+/// Timeout for locking a node. No operation holds the lock this long.
 const LOCK_LIMIT: Duration = Duration::from_secs(60);
 const EXIT_POLL: Duration = Duration::from_millis(20);
-/// Pause before a node that has ended by itself is restarted, as by systemd.
+/// Delay before restarting a node that exited unexpectedly, as under systemd.
 const RESTART_PAUSE: Duration = Duration::from_millis(200);
 const LEADER_POLL: Duration = Duration::from_millis(150);
-/// Longest wait for a node's status; a stopped node does not answer.
+/// Timeout for a status request, which is needed because a stopped node never responds.
 const STATUS_TIMEOUT: Duration = Duration::from_millis(400);
 
-/// With small segments the log is recycled, purged and replaced by snapshots within a round. Short retention limits the data of long runs. Small
-/// rings, which need small requests, can be filled.
+/// Configuration shared by all nodes. Small segments cause the log to be recycled, purged and replaced by snapshots
+/// within a round. Short retention bounds the data size in long runs. The rings are small enough to fill up, which
+/// requires a low request size limit.
 const SETTINGS: &str = "[storage]\nsegment_bytes = 8388608\nlog_retain_bytes = 16777216\nhistory_ms = 15000\n\n\
     [limits]\nvalue_bytes_max = 131072\nrequest_bytes_max = 262144\nidempotency_ttl_ms = 120000\n\n\
     [ipc]\nlog_ring_bytes = 8388608\nclient_ring_bytes = 8388608\npeer_ring_bytes = 2097152\n";
 
 /// The executable with injectable faults; see the feature `faults` in server/Cargo.toml.
 pub const SERVER_WITH_FAULTS: &str = "maree-db-server-faults";
-/// With fewer nodes the members do not change.
+/// Minimum cluster size for faults that change the membership.
 const CHANGING_MIN: u8 = 3;
-/// File system image of a node's disk, beside its configuration.
+/// File name of a node's disk image, which is stored next to its configuration.
 const IMAGE: &str = "disk.image";
 
-/// How the cluster is set up.
+/// Options for starting a test cluster.
 #[derive(Clone, Debug)]
 pub struct Setup {
     /// The node's executable.
@@ -53,26 +54,27 @@ pub struct Setup {
     pub network: bool,
     /// Whether each node has its own file system, which disk faults need.
     pub disks: bool,
-    /// Whether the cluster is in BFT mode, with [`liars`].
+    /// Whether the cluster runs in BFT mode, with [`byzantine`] nodes.
     pub is_bft: bool,
-    /// Whether its partitions are spread, split and moved.
+    /// Whether partitions are spread over the nodes, split and moved.
     pub has_partitions: bool,
-    /// What protects it. In BFT mode each node has its own users, so there they are left off.
+    /// The security mode. Users are not enabled in BFT mode, where each node has its own.
     pub protection: Protection,
 }
 
-/// The end of a node.
+/// A recorded node exit.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Exit {
     /// Index of the node.
     pub node: usize,
-    /// Exit code of the supervisor; `None`: a signal ended it.
+    /// The supervisor's exit code, or `None` if it was killed by a signal.
     pub code: Option<i32>,
-    /// Whether a fault ended it.
+    /// Whether a fault caused the exit.
     pub expected: bool,
 }
 
-/// Lock of a node's files: a fault that moves them needs free space, which another one fills.
+/// A lock on a node's files. It prevents one fault from filling the disk while another needs free space to move the
+/// files.
 #[derive(Debug, Default)]
 pub struct FilesLock(tokio::sync::Mutex<()>);
 
@@ -83,28 +85,28 @@ pub struct FilesGuard<'a> {
 }
 
 impl FilesLock {
-    /// Locks the files; `None`: another fault has locked them.
+    /// Locks the files. Returns `None` if another fault holds the lock.
     pub fn try_lock(&self) -> Option<FilesGuard<'_>> {
         let files = self.0.try_lock().ok()?;
         Some(FilesGuard { _files: files })
     }
 }
 
-/// A node and what faults do with it.
+/// A node and its fault injection state.
 struct NodeSlot {
     node: parking_lot::Mutex<Node>,
-    /// Number of faults that keep it down.
+    /// The number of faults that currently keep the node down.
     holds: AtomicU32,
-    /// A fault is ending it, so that its end is no violation.
+    /// Set while a fault is stopping the node, so that its exit is not reported as a violation.
     end_expected: AtomicBool,
     files: FilesLock,
 }
 
-/// A node that is no member, apart from the time in which a fault adds it.
+/// A node that is a member only while a fault has added it to the cluster.
 pub(crate) struct Spare {
     /// The node, configured with the members as its peers.
     pub(crate) node: Node,
-    /// Where it runs, and where it moves to.
+    /// The node's initial placement, and the one that it moves to.
     pub(crate) placements: [Placement; 2],
 }
 
@@ -118,27 +120,28 @@ pub struct TestCluster {
     pub server: PathBuf,
     /// Whether the executable has injectable faults.
     pub injects_faults: bool,
-    /// Whether it is in BFT mode.
+    /// Whether the cluster runs in BFT mode.
     pub is_bft: bool,
-    /// Whether its partitions are spread, split and moved.
+    /// Whether partitions are spread over the nodes, split and moved.
     pub has_partitions: bool,
-    /// Locked while a fault plays an operator, who works on a node's data or changes the members. A cluster of less than three has no spare node.
+    /// Locked while a fault acts as an operator by modifying a node's data or changing the membership. Contains the
+    /// spare node, which clusters of fewer than three nodes do not have.
     pub(crate) operator: tokio::sync::Mutex<Option<Spare>>,
-    /// Whether a fault has made a state machine differ, which is not healed yet.
+    /// Whether a fault has made a state machine diverge and the replica has not been repaired yet.
     pub(crate) has_odd_outcome: AtomicBool,
     slots: Vec<NodeSlot>,
     leader: AtomicUsize,
     exits: Mutex<Vec<Exit>>,
     findings: Mutex<Vec<Finding>>,
-    /// Dropped after the nodes, which use them.
+    /// The nodes' disks, which must be dropped after the nodes.
     disks: Vec<Disk>,
     stopping: AtomicBool,
     _addresses: Option<Addresses>,
-    /// Dropped last: nothing may be mounted when the next run locks it.
+    /// The directory lock. It is dropped last, so that nothing is still mounted when the next run acquires it.
     _run_dir: RunDirectory,
 }
 
-/// Tasks that restart nodes and watch who leads, until this is dropped.
+/// The tasks that restart nodes and track the leader. They are aborted on drop.
 pub struct BackgroundTasks(Vec<JoinHandle<()>>);
 
 impl Drop for BackgroundTasks {
@@ -154,10 +157,11 @@ fn to_text(error: std::io::Error) -> String {
 }
 
 impl TestCluster {
-    /// Empties the directory, starts all nodes, and waits until they are a healthy cluster.
+    /// Empties the directory, starts all nodes, and waits until the cluster is healthy.
     ///
     /// # Errors
-    /// The directory, the network or a node cannot be set up, or the cluster is not healthy within a minute.
+    /// Returns an error if the directory, the network or a node cannot be set up, or if the cluster is not healthy
+    /// within a minute.
     pub async fn start(setup: &Setup) -> Result<(Arc<TestCluster>, BackgroundTasks), String> {
         let run_dir = directory::lock(&setup.dir)?;
         unmount_stale(&setup.dir);
@@ -211,7 +215,7 @@ impl TestCluster {
                 disks.push(Disk::new(&image, &node.data).map_err(to_text)?);
             }
             if !setup.has_partitions {
-                // Each node has a replica of everything, so that any fault can affect all.
+                // Replicate all data to every node, so that a fault on any node can affect all of it.
                 let text = std::fs::read_to_string(&node.config).map_err(to_text)?;
                 let all = format!("replication_factor = {}", setup.nodes);
                 std::fs::write(&node.config, text.replace("replication_factor = 3", &all)).map_err(to_text)?;
@@ -254,7 +258,7 @@ impl TestCluster {
             let mut client = cluster.node(0).client();
             while !client.finalize().await {
                 if Instant::now() > end {
-                    return Err("the members of a new cluster cannot change".into());
+                    return Err("timed out finalizing the new cluster, so its membership cannot change".into());
                 }
                 tokio::time::sleep(Duration::from_millis(50)).await;
             }
@@ -269,12 +273,12 @@ impl TestCluster {
         Ok((cluster, tasks))
     }
 
-    /// The number of nodes.
+    /// Returns the number of nodes.
     pub fn count(&self) -> usize {
         self.slots.len()
     }
 
-    /// The number of nodes that never lie. They are the first ones.
+    /// Returns the number of honest nodes, which have the lowest indexes.
     pub fn honest(&self) -> usize {
         self.count() - if self.is_bft { liars::COUNT } else { 0 }
     }
@@ -282,63 +286,64 @@ impl TestCluster {
     /// Locks a node. Never hold the guard across an await, or call this twice in one statement.
     ///
     /// # Panics
-    /// The node stays locked for a minute, which means that the runner has deadlocked.
+    /// Panics if the node stays locked for a minute, which means that the runner has deadlocked.
     #[track_caller]
     pub fn node(&self, at: usize) -> parking_lot::MutexGuard<'_, Node> {
         self.slots[at].node.try_lock_for(LOCK_LIMIT).expect("deadlock: the node is already locked")
     }
 
-    /// Index of the node that led at the last look.
+    /// Returns the index of the leader as of the last poll.
     pub fn leader(&self) -> usize {
         self.leader.load(Ordering::Relaxed)
     }
 
-    /// Names of all nodes.
+    /// Returns the names of all nodes.
     pub fn names(&self) -> Vec<String> {
         (0..self.count()).map(|at| self.node(at).name.clone()).collect()
     }
 
-    /// Called before a fault ends the node: it stays down until [`TestCluster::release`].
+    /// Prevents a node from restarting until [`TestCluster::release`]. A fault calls this before it stops the node.
     pub fn hold_down(&self, at: usize) {
-        // Not while `restart_ended_nodes` is about to start it.
+        // Lock the node to avoid a race with `restart_exited_nodes`.
         let _node = self.node(at);
         self.slots[at].holds.fetch_add(1, Ordering::Relaxed);
         self.slots[at].end_expected.store(true, Ordering::Relaxed);
     }
 
-    /// Ends a [`TestCluster::hold_down`]; after the last one the node is started.
+    /// Undoes one [`TestCluster::hold_down`]. The node restarts when no holds remain.
     pub fn release(&self, at: usize) {
         let holds = &self.slots[at].holds;
         let _ = holds.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |holds| holds.checked_sub(1));
     }
 
-    /// A node's file system; `None`: nodes have none of their own.
+    /// Returns a node's file system, or `None` if the nodes have no dedicated file systems.
     pub fn disk(&self, at: usize) -> Option<&Disk> {
         self.disks.get(at)
     }
 
-    /// Locks a node's files for a fault; `None`: another fault has locked them.
+    /// Locks a node's files for a fault. Returns `None` if another fault holds the lock.
     pub(crate) fn try_lock_files(&self, at: usize) -> Option<FilesGuard<'_>> {
         self.slots[at].files.try_lock()
     }
 
-    /// Reports a broken promise that a fault has found.
+    /// Records a violation detected by a fault.
     pub fn report_violation(&self, promise: &str, evidence: String) {
         let finding = Finding { promise: promise.to_owned(), evidence };
-        self.findings.lock().expect("not poisoned").push(finding);
+        self.findings.lock().expect("the mutex is not poisoned").push(finding);
     }
 
-    /// The violations that faults have reported since the last call.
+    /// Returns the violations that faults have reported since the last call.
     pub fn take_findings(&self) -> Vec<Finding> {
-        std::mem::take(&mut *self.findings.lock().expect("not poisoned"))
+        std::mem::take(&mut *self.findings.lock().expect("the mutex is not poisoned"))
     }
 
-    /// The ends of nodes since the last call.
+    /// Returns the node exits since the last call.
     pub fn take_exits(&self) -> Vec<Exit> {
-        std::mem::take(&mut *self.exits.lock().expect("not poisoned"))
+        std::mem::take(&mut *self.exits.lock().expect("the mutex is not poisoned"))
     }
 
-    /// `GET path` of a node as JSON; `None`: no response with status 200 within `STATUS_TIMEOUT`.
+    /// Sends `GET path` to a node and parses the body as JSON. Returns `None` unless the node responds with status 200
+    /// within `STATUS_TIMEOUT`.
     pub async fn get_json(&self, at: usize, path: &str) -> Option<Value> {
         let addr = self.node(at).rest();
         let mut client = mareedb_testbed::http::Client::new(addr);
@@ -347,10 +352,10 @@ impl TestCluster {
         (response.status == 200).then(|| response.json())
     }
 
-    /// Waits until every node reports verdict `healthy` with all members online.
+    /// Waits until every node reports the verdict `healthy` with all members online.
     ///
     /// # Errors
-    /// They do not within `limit`: the last status of those that do not.
+    /// Returns the last status of the unhealthy nodes if `limit` elapses.
     pub async fn await_healthy(&self, limit: Duration) -> Result<(), String> {
         let end = Instant::now() + limit;
         loop {
@@ -363,7 +368,7 @@ impl TestCluster {
                     Some(status) => {
                         unhealthy.push(format!("node{}: {} {}", at + 1, status["verdict"], status["reasons"]))
                     }
-                    None => unhealthy.push(format!("node{}: no answer", at + 1)),
+                    None => unhealthy.push(format!("node{}: no response", at + 1)),
                 }
             }
             if unhealthy.is_empty() {
@@ -376,7 +381,8 @@ impl TestCluster {
         }
     }
 
-    /// Undoes all faults: links, disks, stopped processes, requested faults, held nodes.
+    /// Undoes all faults: restores links and disks, resumes stopped processes, withdraws fault requests and releases
+    /// held nodes.
     pub fn heal(&self) {
         if let Some(network) = &self.network {
             network.switch.heal();
@@ -391,17 +397,17 @@ impl TestCluster {
             }
             node.signal(Signal::SIGCONT);
             for request in ["faults", "clock", liars::FILE] {
-                // It fails if no fault was requested.
+                // The file is missing if no fault was requested.
                 let _ = std::fs::remove_file(node.data.join(request));
             }
             slot.holds.store(0, Ordering::Relaxed);
         }
     }
 
-    /// Stops all nodes, and waits until they have ended.
+    /// Stops all nodes and waits for them to exit.
     ///
     /// # Errors
-    /// A node does not end within 20 s.
+    /// Returns an error if a node does not exit within 20 s.
     pub fn stop(&self) -> Result<(), String> {
         self.stopping.store(true, Ordering::Relaxed);
         self.heal();
@@ -418,7 +424,7 @@ impl TestCluster {
         last
     }
 
-    /// Name and log file of each node.
+    /// Returns the name and log file of each node.
     pub fn logs(&self) -> Vec<(String, PathBuf)> {
         (0..self.count())
             .map(|at| {
@@ -436,7 +442,7 @@ impl Drop for TestCluster {
     }
 }
 
-/// Starts nodes that have ended, as systemd does.
+/// Restarts nodes that have exited, as systemd does.
 async fn restart_ended_nodes(cluster: Arc<TestCluster>) {
     let mut not_before = vec![Instant::now(); cluster.count()];
     loop {
@@ -447,7 +453,7 @@ async fn restart_ended_nodes(cluster: Arc<TestCluster>) {
         for (at, slot) in cluster.slots.iter().enumerate() {
             let mut node = cluster.node(at);
             if node.pid().is_some() {
-                // An error means that it still runs.
+                // An error means that the node is still running.
                 let Ok(code) = node.await_exit(Duration::ZERO) else {
                     continue;
                 };
@@ -455,20 +461,21 @@ async fn restart_ended_nodes(cluster: Arc<TestCluster>) {
                 if !expected {
                     not_before[at] = Instant::now() + RESTART_PAUSE;
                 }
-                cluster.exits.lock().expect("not poisoned").push(Exit { node: at, code, expected });
+                cluster.exits.lock().expect("the mutex is not poisoned").push(Exit { node: at, code, expected });
             }
             let holds = slot.holds.load(Ordering::Relaxed) > 0;
             if !holds && Instant::now() >= not_before[at] {
                 slot.end_expected.store(false, Ordering::Relaxed);
                 if let Err(error) = node.start() {
-                    eprintln!("{} does not start: {error}", node.name);
+                    eprintln!("cannot start {}: {error}", node.name);
                 }
             }
         }
     }
 }
 
-/// Keeps the leader of the latest term that any node names. RAFT-1: all nodes name the same leader of a term.
+/// Tracks the leader of the latest term that any node reports, and checks that all nodes agree on each term's leader
+/// (RAFT-1).
 async fn watch_leaders(cluster: Arc<TestCluster>) {
     let mut leaders = Leaders::default();
     loop {
@@ -488,7 +495,7 @@ async fn watch_leaders(cluster: Arc<TestCluster>) {
             for finding in leaders.add_all(&status["groups"], "id") {
                 cluster.report_violation(&finding.promise, finding.evidence);
             }
-            // The data group.
+            // Group 1 is the data group.
             let group = &status["groups"][1];
             let leader = names.iter().position(|name| group["leader"] == name.as_str());
             let term = json_u64(&group["term"]);
@@ -500,10 +507,11 @@ async fn watch_leaders(cluster: Arc<TestCluster>) {
     }
 }
 
-/// Copies a directory recursively, without disk images, whose mounted content is copied, and without the marker that allows to empty it.
+/// Copies a directory recursively. Skips disk images, whose mounted contents are copied instead, and the marker that
+/// permits emptying the directory.
 ///
 /// # Errors
-/// A file cannot be read or written.
+/// Returns an error if a file cannot be read or written.
 pub fn copy_dir(from: &Path, to: &Path) -> std::io::Result<()> {
     std::fs::create_dir_all(to)?;
     for entry in std::fs::read_dir(from)? {

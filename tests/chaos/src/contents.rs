@@ -1,14 +1,15 @@
-//! Compares the keys that each node's state machine holds, with stale reads that the node answers itself.
+//! Compares the contents of the nodes' state machines, using stale reads that each node serves locally.
 //!
-//! A key that a follower's tree loses in a compaction or a restart shows neither in the digest of DET-1, a sum over changes, nor in linearizable
-//! reads, which the leader answers.
+//! This detects a key that a follower's tree loses in a compaction or a restart. The DET-1 digest would miss the loss
+//! because it is a sum over changes, and linearizable reads would miss it because the leader serves them.
 
 use crate::client::{Client, Item, Reply, Request};
 use crate::cluster::TestCluster;
 use crate::judge::{Finding, HEAL_LIMIT, await_equal_replicas};
 use mareedb_history::Consistency;
 
-/// Comparisons before a difference is a violation. A storaged that has just started shows only flushed state for a moment; a lost key stays lost.
+/// Number of comparisons before a difference counts as a violation. A restarted storaged briefly serves only its
+/// flushed state, whereas a lost key never reappears.
 const ATTEMPTS: usize = 4;
 
 /// The keys of a round, to be compared again later.
@@ -19,10 +20,11 @@ pub struct KeptKeys {
     items: Vec<Item>,
 }
 
-/// DET-1: all replicas have the same digest, and the clients' home nodes the same keys of a round. Nothing may be written meanwhile.
+/// Checks that all replicas have the same digest, and that the clients' home nodes store the same keys for a round
+/// (DET-1). There must be no concurrent writes.
 ///
 /// # Errors
-/// Two nodes still differ after `ATTEMPTS` comparisons, or one does not answer.
+/// Returns a finding if two nodes still differ after `ATTEMPTS` comparisons, or if a node does not respond.
 pub async fn check_equal(cluster: &TestCluster, clients: &mut [Client], label: &str) -> Result<KeptKeys, Finding> {
     retry(ATTEMPTS, async || {
         await_equal_replicas(cluster).await?;
@@ -31,7 +33,7 @@ pub async fn check_equal(cluster: &TestCluster, clients: &mut [Client], label: &
     .await
 }
 
-/// The first success, otherwise the last finding. An outer error ends the attempts.
+/// Returns the first successful result, or the last finding. An error in the outer `Result` is not retried.
 async fn retry<T>(
     attempts: usize,
     mut attempt: impl AsyncFnMut() -> Result<Result<T, Finding>, Finding>,
@@ -59,21 +61,21 @@ async fn compare_all(clients: &mut [Client], label: &str) -> Result<KeptKeys, Fi
     Ok(KeptKeys { label: label.to_owned(), items: first.map_or_else(Vec::new, |(_, items)| items) })
 }
 
-/// DUR-1: all nodes still hold the same keys as then.
+/// Checks that the retained keys are unchanged on all nodes (DUR-1).
 ///
 /// # Errors
-/// A node does not, or two nodes differ.
+/// Returns a finding if the keys have changed or two nodes differ.
 pub async fn check_kept(cluster: &TestCluster, clients: &mut [Client], kept: &KeptKeys) -> Result<(), Finding> {
     let now = check_equal(cluster, clients, &kept.label).await?;
     compare(&kept.items, &now.items)
-        .map_err(|what| Finding::new("DUR-1", format!("once and now, nobody wrote: {what}")))
+        .map_err(|what| Finding::new("DUR-1", format!("keys changed without a write (before and after): {what}")))
 }
 
 async fn read_keys(client: &mut Client, label: &str) -> Result<Vec<Item>, Finding> {
     let request = Request::Range { prefix: format!("{label}/"), consistency: Consistency::Stale };
     let at = client.home() + 1;
     let no_answer = |why: String| {
-        let why = format!("node{at} cannot say what it holds: {why}");
+        let why = format!("cannot list the keys on node{at}: {why}");
         Finding::new("LIVE-4", why)
     };
     match client.send_home(&request, HEAL_LIMIT).await {
@@ -83,7 +85,7 @@ async fn read_keys(client: &mut Client, label: &str) -> Result<Vec<Item>, Findin
     }
 }
 
-/// An error with the first difference between two lists of keys.
+/// Compares two lists of keys, and returns the first difference as an error.
 fn compare(one: &[Item], other: &[Item]) -> Result<(), String> {
     let pairs = one.iter().zip(other).find(|(one, other)| one != other);
     match pairs {
@@ -92,7 +94,7 @@ fn compare(one: &[Item], other: &[Item]) -> Result<(), String> {
             let longer = if one.len() > other.len() { one } else { other };
             let extra = &longer[one.len().min(other.len())];
             let (one, other) = (one.len(), other.len());
-            Err(format!("{one} and {other} keys; one has {extra:?}"))
+            Err(format!("{one} and {other} keys; only one list has {extra:?}"))
         }
         None => Ok(()),
     }

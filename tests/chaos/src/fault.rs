@@ -1,112 +1,112 @@
-//! The table of all faults, with the names that `--faults` takes.
+//! The table of all faults, with the names that `--faults` accepts.
 
 use mareedb_testbed::cluster::DaemonName;
 
-/// What a fault does.
+/// The action that a fault performs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Action {
-    /// SIGKILL of a daemon.
+    /// Sends SIGKILL to a daemon.
     Kill(DaemonName),
-    /// SIGSTOP of a daemon, then SIGCONT, unless the supervisor has killed it meanwhile.
+    /// Sends SIGSTOP to a daemon, and later SIGCONT unless the supervisor has killed it by then.
     Stop(DaemonName),
-    /// SIGKILL of a daemon each time that it runs again.
+    /// Sends SIGKILL to a daemon each time it restarts.
     CrashLoop(DaemonName),
-    /// SIGKILL of all three daemons of a node.
+    /// Sends SIGKILL to all three daemons of a node.
     KillDaemons,
-    /// SIGSTOP of the supervisor; half of the time a daemon is killed meanwhile.
+    /// Sends SIGSTOP to the supervisor. Half of the time, also kills a daemon while the supervisor is stopped.
     StopSupervisor,
-    /// SIGKILL of the supervisor, which ends the node.
+    /// Sends SIGKILL to the supervisor, which takes down the node.
     KillNode,
-    /// SIGTERM, then a start.
+    /// Stops a node with SIGTERM and starts it again.
     RestartNode,
-    /// SIGSTOP of all four processes.
+    /// Sends SIGSTOP to all four processes of a node.
     StopNode,
-    /// SIGKILL of all nodes at once.
+    /// Sends SIGKILL to all nodes simultaneously.
     KillAll,
-    /// SIGKILL of a majority.
+    /// Sends SIGKILL to a majority of the nodes.
     KillMajority,
-    /// A minority without the leader, or with it, cut off from the rest.
+    /// Isolates a minority, which may include the leader, from the other nodes.
     Halves,
-    /// The leader cut off from all.
+    /// Isolates the leader from all other nodes.
     IsolateLeader,
-    /// Packets from one node to one or all others are dropped, those to it are not.
+    /// Drops packets from a node to one or all of its peers, but not in the opposite direction.
     OneWay,
-    /// Two halves that cannot reach each other; one node reaches both.
+    /// Splits the network into two halves, with one node that can reach both.
     Bridge,
-    /// All links of a node are cut and restored again and again.
+    /// Repeatedly cuts and restores all links of a node.
     Flap,
-    /// All links of a node take longer.
+    /// Adds latency to all links of a node.
     Delay,
-    /// All links of a node have little bandwidth.
+    /// Limits the bandwidth of all links of a node.
     Slow,
-    /// All links of a node lose packets.
+    /// Adds packet loss to all links of a node.
     Loss,
-    /// The connections of a node are reset.
+    /// Resets the connections of a node.
     Reset,
-    /// A node refuses connections as if it was dead, which makes others start an election.
+    /// Refuses connections to a node as if it were down, which makes the other nodes start an election.
     Refuse,
-    /// Packets of connections that others open to the leader are dropped, as by a firewall that has lost its state.
+    /// Drops the packets of connections that peers open to the leader, like a firewall that has lost its state.
     DeafLeader,
-    /// All links have high latency and little bandwidth.
+    /// Gives all links high latency and low bandwidth.
     Far,
-    /// The node's file system is frozen for a while.
+    /// Temporarily freezes a node's file system.
     StallDisk,
-    /// The node's file system is frozen again and again.
+    /// Repeatedly freezes and thaws a node's file system.
     StutterDisk,
-    /// The node's file system is full.
+    /// Fills a node's file system.
     FillDisk,
-    /// Each write of the log takes longer.
+    /// Delays each log write.
     SlowWrites,
-    /// A write of the log fails with EIO: the node ends until an operator has removed its mark.
+    /// Fails a log write with EIO. The node stays down until an operator removes the disk fault marker.
     FailWrite,
-    /// No segment of the log can be created.
+    /// Makes the creation of log segments fail.
     FailCreate,
-    /// storaged dies after half of a write.
+    /// Crashes storaged halfway through a write.
     TearWrite,
-    /// storaged dies before a write.
+    /// Crashes storaged just before a write.
     LoseWrite,
-    /// A node's wall clock jumps.
+    /// Steps a node's wall clock.
     JumpClock,
-    /// A word or a record in a ring is overwritten.
+    /// Overwrites an index or a record in a ring.
     CorruptRing,
-    /// storaged is stopped while more is written than its ring holds.
+    /// Stops storaged while clients write more than its ring can hold.
     FillRing,
-    /// A daemon's memory is limited to little more than it uses.
+    /// Limits a daemon's memory to slightly more than its current usage.
     LimitMemory,
-    /// A node is started without its data, and must be refused.
+    /// Starts a node without its data. The cluster must reject the node.
     RemoveData,
-    /// A node is started on a copy of its data; if a part is missing, it must be refused.
+    /// Starts a node on a copy of its data. An incomplete copy must be rejected.
     CopyData,
-    /// One byte of a table is changed, and the node must be rebuilt.
+    /// Corrupts one byte of a table. The replica must be rebuilt.
     EditTree,
-    /// A state machine differs in one entry, and the node must be rebuilt.
+    /// Makes a state machine diverge at one entry. The replica must be rebuilt.
     OddOutcome,
-    /// A member of another cluster is killed while that forms.
+    /// Kills a member of a separate cluster during bootstrap.
     KillForming,
-    /// A member of another cluster is stopped while that forms.
+    /// Stops a member of a separate cluster during bootstrap.
     StopForming,
-    /// A member of another cluster is killed while its nodes discover each other.
+    /// Kills a member of a separate cluster during discovery.
     KillDiscovering,
-    /// A node joins, is killed meanwhile, and leaves.
+    /// Adds a node, kills its consensusd while it joins, and removes it.
     Join,
-    /// A node joins, moves to another address, and leaves.
+    /// Adds a node, moves it to another address, and removes it.
     Move,
-    /// A member's disk is lost, and an empty node takes its place.
+    /// Erases a member's disk and replaces the member with an empty node.
     Replace,
-    /// Another cluster is upgraded from release 0.1.0, and a member is killed while that is finished.
+    /// Upgrades a separate cluster from release 0.1.0, and kills a member during finalization.
     Raise,
-    /// A partition is split among the clients' keys; half of the time a daemon or a node is killed meanwhile.
+    /// Splits a partition among the clients' keys. Half of the time, also kills a daemon or a node.
     SplitPartition,
-    /// A replica is moved to another node, with the same.
+    /// Moves a replica to another node. Half of the time, also kills a daemon or a node.
     MoveReplica,
-    /// Another node is made the leader of a partition.
+    /// Transfers the leadership of a partition.
     MoveLeader,
 }
 
-/// What a fault needs from the machine or the executable.
+/// A capability that a fault requires of the machine or the executable.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Requirement {
-    /// Nothing.
+    /// No requirement.
     Nothing,
     /// Nodes in network namespaces.
     Network,
@@ -122,19 +122,20 @@ pub enum Requirement {
     Partitions,
 }
 
-/// How much of the cluster a fault can stop.
+/// The part of the cluster that a fault can make unavailable.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Scope {
-    /// A daemon, which its supervisor restarts at once.
+    /// A daemon, which its supervisor restarts immediately.
     Daemon,
     /// A node, or its connections to the others.
     Node,
-    /// So many nodes that there is no quorum.
+    /// Enough nodes to lose the quorum.
     Cluster,
 }
 
 impl Scope {
-    /// Longest promised pause of writes after one such fault, in ms: LIVE-1, and LIVE-2 with default settings (lease, election timeout, 500 ms).
+    /// Returns the guaranteed bound on the write pause after a single fault of this scope, in ms. The bounds are those
+    /// of LIVE-1, and of LIVE-2 with default settings (lease + election timeout + 500 ms).
     pub fn gap_limit_ms(self) -> Option<u64> {
         match self {
             Scope::Daemon => Some(200),
@@ -143,7 +144,7 @@ impl Scope {
         }
     }
 
-    /// The promise, and the pause in ms that breaks it even on a busy machine.
+    /// Returns the invariant id and the pause in ms above which it counts as violated, even on a busy machine.
     pub fn gap_alarm_ms(self) -> Option<(&'static str, u64)> {
         match self {
             Scope::Daemon => Some(("LIVE-1", 2_000)),
@@ -153,23 +154,23 @@ impl Scope {
     }
 }
 
-/// The fault with this name.
+/// Looks up a fault by name.
 pub fn by_name(name: &str) -> Option<&'static Fault> {
     FAULTS.iter().find(|fault| fault.name == name)
 }
 
-/// A fault, as the table has it.
+/// An entry in the fault table.
 #[derive(Debug)]
 pub struct Fault {
-    /// Its name, for `--faults` and in results.
+    /// The name used in `--faults` and in the results.
     pub name: &'static str,
-    /// What it does.
+    /// The action to perform.
     pub action: Action,
-    /// What it needs; faults whose need is not met are left out.
+    /// The fault's prerequisite. The fault is skipped if this is not met.
     pub need: Requirement,
-    /// How much of the cluster it can stop.
+    /// The part of the cluster that the fault can make unavailable.
     pub scope: Scope,
-    /// Shortest and longest duration, in ms; (0, 0): it has none.
+    /// The minimum and maximum duration in ms, or `(0, 0)` if the fault has no duration.
     pub duration_ms: (u64, u64),
     /// Relative frequency among the faults of a schedule.
     pub weight: u64,
@@ -236,7 +237,7 @@ pub const FAULTS: &[Fault] = &[
     fault("net-loss", Action::Loss, Scope::Node, (500, 3000), 3),
     fault("net-reset", Action::Reset, Scope::Node, (50, 1000), 4),
     fault("net-refuse", Action::Refuse, Scope::Node, (200, 2000), 2),
-    // Long enough to show a cluster that does not recover.
+    // The duration is long enough to expose a cluster that does not recover.
     fault("net-deaf", Action::DeafLeader, Scope::Node, (3000, 8000), 2),
     fault("net-far", Action::Far, Scope::Node, (1000, 6000), 2),
     fault("disk-stall", Action::StallDisk, Scope::Node, (50, 4000), 4),
@@ -255,7 +256,7 @@ pub const FAULTS: &[Fault] = &[
     fault("data-copied", Action::CopyData, Scope::Node, (200, 2000), 1),
     fault("tree-edited", Action::EditTree, Scope::Node, (0, 0), 2),
     fault("odd-outcome", Action::OddOutcome, Scope::Node, (0, 0), 2),
-    // Scope `Cluster`: pauses say nothing while three more nodes start.
+    // These have scope `Cluster` because write pauses are not meaningful while three extra nodes start.
     fault("form-kill", Action::KillForming, Scope::Cluster, (0, 1500), 1),
     fault("form-stop", Action::StopForming, Scope::Cluster, (0, 1500), 1),
     fault("form-discover", Action::KillDiscovering, Scope::Cluster, (0, 1500), 1),
@@ -268,10 +269,11 @@ pub const FAULTS: &[Fault] = &[
     fault("partition-lead", Action::MoveLeader, Scope::Node, (0, 0), 10),
 ];
 
-/// The faults in a comma-separated list of names, families such as `net`, `all` or `none`; in the table's order.
+/// Parses a comma-separated list of fault names, families such as `net`, `all` or `none`. Returns the faults in table
+/// order.
 ///
 /// # Errors
-/// A word names no fault; the message lists all names.
+/// Returns an error that lists the valid names if an item matches no fault.
 pub fn parse_list(list: &str) -> Result<Vec<&'static Fault>, String> {
     let words: Vec<&str> = list.split(',').map(str::trim).collect();
     let names = |word: &str, fault: &Fault| {
@@ -281,7 +283,7 @@ pub fn parse_list(list: &str) -> Result<Vec<&'static Fault>, String> {
     for word in &words {
         if *word != "none" && !FAULTS.iter().any(|fault| names(word, fault)) {
             let known: Vec<&str> = FAULTS.iter().map(|fault| fault.name).collect();
-            return Err(format!("--faults: '{word}' names none of all, none, {}", known.join(", ")));
+            return Err(format!("--faults: unknown fault '{word}'; valid names are all, none, {}", known.join(", ")));
         }
     }
     Ok(FAULTS.iter().filter(|fault| words.iter().any(|word| names(word, fault))).collect())

@@ -3,44 +3,45 @@
 use std::sync::{Mutex, MutexGuard};
 use std::time::Instant;
 
-/// Time after a fault in which pauses still count as its effect.
+/// Time after the end of a fault during which pauses are still attributed to it.
 pub const AFTERMATH_MS: u64 = 2500;
-/// A fault is alone if the one before it ended at least this long ago.
+/// A fault counts as isolated if the previous fault ended at least this long before it.
 const SETTLED_MS: u64 = 500;
-/// [`SETTLED_MS`] for two faults of one node, whose supervisor delays repeated restarts.
+/// Replaces [`SETTLED_MS`] for two faults on the same node, because its supervisor delays repeated restarts.
 const BACKOFF_MS: u64 = 2000;
 
-/// Times of acknowledged writes by node, in ms since the start, and refused connections and unreadable answers.
+/// Records when each node acknowledged writes, in ms since the start. Also records refused connections and malformed
+/// responses.
 pub struct AckLog {
     started: Instant,
     nodes: Vec<Mutex<Vec<u64>>>,
-    /// Refused connections: the node, and when.
+    /// The node index and time of each refused connection.
     refused: Mutex<Vec<(usize, u64)>>,
-    /// Descriptions of answers that do not have the promised form.
+    /// Descriptions of malformed responses.
     unreadable: Mutex<Vec<String>>,
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().expect("nobody panics while holding it")
+    mutex.lock().expect("the mutex is not poisoned")
 }
 
 /// A fault that was injected.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct InjectedFault {
-    /// Its name.
+    /// The fault's name.
     pub kind: &'static str,
-    /// Index of the node that it hit, or hit first.
+    /// The index of the target node, or of the first one if there were several.
     pub node: usize,
-    /// Bit set of the nodes whose clients need not be served meanwhile.
+    /// Bit set of the nodes that may be unavailable to clients during the fault.
     pub victims: u64,
-    /// When it began, in ms since the start of the load.
+    /// The time at which the fault started, in ms since the start of the load.
     pub began_ms: u64,
-    /// When it was undone, in ms since the start of the load.
+    /// The time at which the fault was undone, in ms since the start of the load.
     pub ended_ms: u64,
 }
 
 impl AckLog {
-    /// An empty log for this number of nodes, which starts now.
+    /// Creates an empty log for `nodes` nodes and starts its clock.
     pub fn new(nodes: usize) -> AckLog {
         AckLog {
             started: Instant::now(),
@@ -50,17 +51,17 @@ impl AckLog {
         }
     }
 
-    /// When the log was started.
+    /// Returns the time at which the log was created.
     pub fn started(&self) -> Instant {
         self.started
     }
 
-    /// Milliseconds since the start.
+    /// Returns the milliseconds elapsed since the log was created.
     pub fn now_ms(&self) -> u64 {
         u64::try_from(self.started.elapsed().as_millis()).unwrap_or(u64::MAX)
     }
 
-    /// Records that a node has acknowledged a write now.
+    /// Records that a node has just acknowledged a write.
     pub fn record_write(&self, node: usize) {
         let now = self.now_ms();
         self.lock_node(node).push(now);
@@ -70,22 +71,22 @@ impl AckLog {
         lock(&self.nodes[node])
     }
 
-    /// Records that a node has refused a connection now.
+    /// Records that a node has just refused a connection.
     pub fn record_refusal(&self, node: usize) {
         lock(&self.refused).push((node, self.now_ms()));
     }
 
-    /// Records an answer that does not have the promised form.
+    /// Records a malformed response.
     pub fn record_unreadable(&self, what: String) {
         lock(&self.unreadable).push(what);
     }
 
-    /// All refused connections and unreadable answers.
+    /// Returns all refused connections and malformed responses.
     pub fn refusals_and_unreadable(&self) -> (Vec<(usize, u64)>, Vec<String>) {
         (lock(&self.refused).clone(), lock(&self.unreadable).clone())
     }
 
-    /// The longest pause of a node's acknowledgements between two moments.
+    /// Returns the longest interval between `from_ms` and `to_ms` in which a node acknowledged no write.
     fn longest_pause(&self, node: usize, from_ms: u64, to_ms: u64) -> u64 {
         let acks = self.lock_node(node);
         let first = acks.partition_point(|at| *at < from_ms);
@@ -102,11 +103,12 @@ impl AckLog {
         longest
     }
 
-    /// Index and gap of each fault that was alone: the longest time without an acknowledged write through any one healthy node, from its beginning until
-    /// [`AFTERMATH_MS`] after its end, or until the next fault.
+    /// Returns the index and gap of each isolated fault. The gap is the longest time for which any one healthy node
+    /// acknowledged no write. It is measured from the start of the fault until [`AFTERMATH_MS`] after its end, or until
+    /// the next fault.
     ///
-    /// `end_ms`: when clients stopped. Faults have no gap if they left no node healthy, overlapped another one, or hit a node less than
-    /// `BACKOFF_MS` after another one did.
+    /// `end_ms` is the time at which the clients stopped. A fault has no gap if it left no node healthy, overlapped
+    /// another fault, or hit a node less than `BACKOFF_MS` after another fault did.
     pub fn gaps(&self, faults: &[InjectedFault], end_ms: u64) -> Vec<(usize, u64)> {
         let mut gaps = Vec::new();
         for (at, fault) in faults.iter().enumerate() {
@@ -117,7 +119,7 @@ impl AckLog {
             });
             let next = others().map(|other| other.began_ms).filter(|started| *started > fault.ended_ms).min();
             let until = (fault.ended_ms + AFTERMATH_MS).min(next.unwrap_or(u64::MAX)).min(end_ms);
-            // The last condition: clients stopped too early to show the effect.
+            // Also skip the fault if the clients stopped too early to observe its effect.
             if disturbed || until < fault.ended_ms.max(fault.began_ms + 200) {
                 continue;
             }
@@ -154,7 +156,7 @@ mod tests {
     #[test]
     fn the_gap_is_that_of_the_worst_healthy_node() {
         let acks = acks(&[&[900, 1000, 1010, 1600, 9000], &[1000, 1005], &[990, 8000]]);
-        // If node 1 is no victim, it counts that it acknowledges nothing until the clients stop.
+        // Node 1 acknowledges nothing more until the clients stop. That pause counts only if it is not a victim.
         let gaps = acks.gaps(&[fault(0b110, 1000, 1200)], 3000);
         assert_eq!(gaps, [(0, 1400)]);
         let gaps = acks.gaps(&[fault(0b100, 1000, 1200)], 3000);
@@ -177,7 +179,7 @@ mod tests {
             acks.gaps(&faults, 9000).len()
         };
         assert_eq!((count(0, 1020), count(0, 2020)), (1, 2));
-        // On another node it has one.
+        // A second fault on a different node does have a gap.
         assert_eq!(count(1, 1020), 2);
     }
 

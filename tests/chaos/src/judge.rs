@@ -1,4 +1,5 @@
-//! The checks of a round: the healed cluster serves, its replicas are equal, and the clients' history keeps every promise.
+//! The checks after a round: the healed cluster is available, its replicas are equal, and the clients' history
+//! satisfies all guarantees.
 
 use crate::chains::false_alarms;
 use crate::cluster::{Exit, TestCluster};
@@ -14,43 +15,44 @@ use std::io::{Read, Seek, SeekFrom};
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
-/// Time in which a healed cluster has to be healthy, to serve through every node, and to have equal replicas, on a busy machine.
+/// Maximum wait for a healed cluster to become healthy, serve requests on every node and have equal replicas. Allows
+/// for busy machines.
 pub const HEAL_LIMIT: Duration = Duration::from_secs(60);
 
-/// Tolerance for the recorded beginning and end of a network fault.
+/// Tolerance for the recorded start and end times of a network fault.
 const TOLERANCE_MS: u64 = 500;
 
-/// Exit codes after which a node is not started again before an operator has acted.
+/// Exit codes after which a node is not restarted without operator intervention.
 const FINAL: [i32; 6] = [64, 71, 77, 78, 81, 82];
 const LINK_CORRUPT: i32 = 76;
-/// Exit codes of daemons that no fault explains: broken invariant, wrong usage or configuration, damaged data.
+/// Daemon exit codes that no fault explains: a violated invariant, invalid usage or configuration, or damaged data.
 const UNEXPLAINED: [i32; 6] = [64, 70, 77, 78, 81, 82];
 
-/// A violation: a broken promise, with evidence.
+/// A violated guarantee and the evidence for it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Finding {
-    /// An id of docs/invariants.md or docs/chaos.md, or the name of a checker.
+    /// An id from docs/invariants.md or docs/chaos.md, or the name of a checker.
     pub promise: String,
-    /// What was observed, for people.
+    /// A human-readable description of what was observed.
     pub evidence: String,
 }
 
 impl Finding {
-    /// A violation of `promise`.
+    /// Creates a finding for a violation of `invariant`.
     pub fn new(promise: impl Into<String>, evidence: impl Into<String>) -> Finding {
         Finding { promise: promise.into(), evidence: evidence.into() }
     }
 
-    /// The runner itself could not do what a fault asks of it.
+    /// Creates a finding for a failure of the runner itself while injecting a fault.
     pub fn runner(why: impl std::fmt::Display) -> Finding {
         Finding::new("RUNNER", why.to_string())
     }
 }
 
-/// LIVE-4: waits until the cluster is healthy and each node has acknowledged a write. Returns the time that it took.
+/// Waits until the cluster is healthy and each node has acknowledged a write (LIVE-4). Returns the elapsed time.
 ///
 /// # Errors
-/// It takes longer than [`HEAL_LIMIT`].
+/// Returns a finding if recovery takes longer than [`HEAL_TIMEOUT`].
 pub async fn await_recovery(cluster: &TestCluster, label: &str) -> Result<Duration, Finding> {
     let began = Instant::now();
     let finding = |why: String| Finding::new("LIVE-4", why);
@@ -66,7 +68,7 @@ pub async fn await_recovery(cluster: &TestCluster, label: &str) -> Result<Durati
                 Err(error) => error.to_string(),
             };
             if began.elapsed() > HEAL_LIMIT {
-                let why = format!("no write through node{} of a healed cluster: {last}", at + 1);
+                let why = format!("node{} does not accept writes after the cluster was healed: {last}", at + 1);
                 return Err(finding(why));
             }
             tokio::time::sleep(Duration::from_millis(20)).await;
@@ -75,10 +77,10 @@ pub async fn await_recovery(cluster: &TestCluster, label: &str) -> Result<Durati
     Ok(began.elapsed())
 }
 
-/// DET-1: waits until all replicas have the same applied index; at the same index they must have the same digest.
+/// Waits until all replicas have the same applied index. Replicas at the same index must have the same digest (DET-1).
 ///
 /// # Errors
-/// Two replicas differ, or their applied indexes are not equal within [`HEAL_LIMIT`].
+/// Returns a finding if two digests differ, or if the applied indexes do not converge within [`HEAL_TIMEOUT`].
 pub async fn await_equal_replicas(cluster: &TestCluster) -> Result<(), Finding> {
     let end = Instant::now() + HEAL_LIMIT;
     let mut known: BTreeMap<(u64, u64), (String, usize)> = BTreeMap::new();
@@ -118,37 +120,38 @@ pub async fn await_equal_replicas(cluster: &TestCluster) -> Result<(), Finding> 
             return Ok(());
         }
         if Instant::now() > end {
-            let why = format!("applied indexes never agree: {indexes:?}");
+            let why = format!("applied indexes did not converge: {indexes:?}");
             return Err(Finding::new("LIVE-4", why));
         }
         tokio::time::sleep(Duration::from_millis(30)).await;
     }
 }
 
-/// Whether a node is called by its id, `n5`: it was removed, or who names it has not heard yet that it was added.
+/// Returns whether `name` is a node id such as `n5`. A status shows the id if the node was removed, or if the reporting
+/// node does not yet know that it was added.
 fn is_id(name: &str) -> bool {
     let id = name.strip_prefix('n');
     id.is_some_and(|id| id.parse::<u64>().is_ok())
 }
 
-/// The leader of each term of each group, as far as nodes have named one.
+/// The reported leaders, keyed by group and term.
 #[derive(Debug, Default)]
 pub(crate) struct Leaders(BTreeMap<(u64, u64), String>);
 
 impl Leaders {
-    /// RAFT-1: all nodes that name a leader of a term name the same one.
+    /// Records a reported leader. Returns a finding if a different leader was reported for the same term (RAFT-1).
     pub(crate) fn add(&mut self, group: u64, term: u64, leader: &str) -> Option<Finding> {
         if is_id(leader) {
             return None;
         }
         let known = self.0.entry((group, term)).or_insert_with(|| leader.to_owned());
         (known != leader).then(|| {
-            let why = format!("group {group}, term {term}: {known} and {leader} lead");
+            let why = format!("group {group}, term {term}: both {known} and {leader} were reported as leader");
             Finding::new("RAFT-1", why)
         })
     }
 
-    /// Adds the groups or elections of a node's status; `group` is the name of the field with a group's id.
+    /// Records the leaders in a node's list of groups or elections. `group` names the field that holds the group id.
     pub(crate) fn add_all(&mut self, items: &Value, group: &str) -> Vec<Finding> {
         let items = items.as_array().into_iter().flatten();
         items
@@ -160,7 +163,7 @@ impl Leaders {
     }
 }
 
-/// RAFT-1, for the elections that all nodes remember.
+/// Checks RAFT-1 against the election histories of all nodes.
 pub async fn check_leaders(cluster: &TestCluster) -> Vec<Finding> {
     let mut leaders = Leaders::default();
     let mut findings = Vec::new();
@@ -172,26 +175,27 @@ pub async fn check_leaders(cluster: &TestCluster) -> Vec<Finding> {
     findings
 }
 
-/// LIVE-1, LIVE-2: a pause of writes after a fault that is too long even for a busy machine.
+/// Returns a finding if the write pause after a fault is too long even for a busy machine (LIVE-1, LIVE-2).
 pub fn check_gap(after: &InjectedFault, gap_ms: u64) -> Option<Finding> {
     let kind = after.kind;
     let (promise, most_ms) = fault::by_name(kind)?.scope.gap_alarm_ms()?;
     (gap_ms > most_ms).then(|| {
         let began_ms = after.began_ms;
-        let why = format!("{kind} at {began_ms} ms: nobody could write for {gap_ms} ms");
+        let why = format!("{kind} at {began_ms} ms: writes stalled for {gap_ms} ms");
         Finding::new(promise, why)
     })
 }
 
-/// The ends of nodes that no fault explains.
+/// Returns a finding for each node exit that no fault explains.
 pub fn check_exits(exits: &[Exit]) -> Vec<Finding> {
     exits
         .iter()
         .filter(|exit| match exit.code {
             Some(code) if FINAL.contains(&code) => true,
-            // A process that was just killed still holds a port or the directory, or several faults were a crash loop: systemd starts the node again.
+            // A just-killed process still holds a port or the directory, or several faults added up to a crash loop.
+            // systemd restarts the node in these cases.
             Some(69 | 75 | 80) => false,
-            // Also a failed disk, which a fault may have requested.
+            // This includes a disk failure, which a fault may have requested.
             _ => !exit.expected,
         })
         .map(|exit| {
@@ -199,12 +203,13 @@ pub fn check_exits(exits: &[Exit]) -> Vec<Finding> {
                 Some(code) => format!("exit code {code}"),
                 None => "a signal".to_owned(),
             };
-            Finding::new("EXIT", format!("node{} ended by {how}", exit.node + 1))
+            Finding::new("EXIT", format!("node{} terminated unexpectedly with {how}", exit.node + 1))
         })
         .collect()
 }
 
-/// SUP-1: connections that were refused although the supervisor ran and no fault did it.
+/// Returns a finding for each connection that was refused while the supervisor was running, unless a fault refused it
+/// (SUP-1).
 pub fn check_refusals(refused: &[(usize, u64)], ended: &[Exit], happened: &[InjectedFault]) -> Vec<Finding> {
     let excused = |node: usize, at_ms: u64| {
         ended.iter().any(|exit| exit.node == node)
@@ -224,10 +229,10 @@ pub fn check_refusals(refused: &[(usize, u64)], ended: &[Exit], happened: &[Inje
         .collect()
 }
 
-/// The ends of daemons: index of the node, name of the daemon, exit code.
+/// Daemon exits as (node index, daemon name, exit code).
 pub type DaemonExits = Vec<(usize, String, i32)>;
 
-/// Name and exit code in the supervisor's log line about a daemon's end.
+/// Parses the daemon name and exit code from the supervisor's log line for a daemon exit.
 fn parse_daemon_exit(line: &str) -> Option<(String, i32)> {
     let (before, after) = line.split_once(" ended: exit code ")?;
     let daemon = before.rsplit(' ').next()?;
@@ -235,7 +240,8 @@ fn parse_daemon_exit(line: &str) -> Option<(String, i32)> {
     Some((daemon.to_owned(), code))
 }
 
-/// Panics and unexplained ends of daemons in a log's text, and all ends. `corrupted`: a fault has corrupted the node's rings.
+/// Scans a log. Returns findings for panics and unexplained daemon exits, and the list of all exits. `corrupted` means
+/// that a fault has corrupted the node's rings.
 fn exits_in_log(text: &str, node: &str, corrupted: bool) -> (Vec<Finding>, Vec<(String, i32)>) {
     let explained = |code: i32| match code {
         LINK_CORRUPT => corrupted,
@@ -256,17 +262,18 @@ fn exits_in_log(text: &str, node: &str, corrupted: bool) -> (Vec<Finding>, Vec<(
     (findings, ends)
 }
 
-/// How far the log of each node was checked.
+/// The position up to which each node's log has been checked.
 #[derive(Debug, Default)]
 pub struct LogCursors {
-    /// Offset in each node's log, by name.
+    /// The log offsets, keyed by node name.
     offsets: BTreeMap<String, u64>,
-    /// Bit set of nodes whose rings were corrupted in the last round, which may show in this one.
+    /// Bit set of the nodes whose rings were corrupted in the previous round. The effect may only appear in this round.
     corrupted: u64,
 }
 
 impl LogCursors {
-    /// Panics, unexplained quarantines and unexplained ends of daemons in the logs since the last call, and all ends.
+    /// Scans the log lines written since the last call. Returns findings for panics, unexplained quarantines and
+    /// unexplained daemon exits, and the list of all exits.
     pub fn check_logs(&mut self, cluster: &TestCluster, happened: &[InjectedFault]) -> (Vec<Finding>, DaemonExits) {
         self.check_files(&cluster.logs(), happened)
     }
@@ -300,11 +307,11 @@ impl LogCursors {
         (findings, ends)
     }
 
-    /// Empties logs that are larger than `bytes`, after a round without violations.
+    /// Truncates logs that are larger than `bytes`. Called after a round without violations.
     pub fn empty_large(&mut self, cluster: &TestCluster, bytes: u64) {
         for (name, path) in cluster.logs() {
             let file = File::options().write(true).open(path);
-            // Nodes append: their next line is at the beginning.
+            // Nodes write in append mode, so their next line goes to the start of the file.
             if let Ok(file) = file
                 && file.metadata().is_ok_and(|data| data.len() > bytes)
                 && file.set_len(0).is_ok()
@@ -315,13 +322,13 @@ impl LogCursors {
     }
 }
 
-/// Runs all checkers over a history. With partitions revisions grow for each key, and not over all.
+/// Runs all checkers on a history. With partitions, revisions are monotonic per key but not globally.
 pub fn check_history(history: &History, has_partitions: bool) -> Vec<Report> {
     let revisions_grow = if has_partitions { Within::Key } else { Within::Group };
     all(history, &Options { revisions_grow, ..Options::default() })
 }
 
-/// The violations and undecided objects of reports as findings.
+/// Converts the violations and undecided objects in checker reports to findings.
 pub fn violations(reports: &[Report]) -> Vec<Finding> {
     let broken = reports.iter().flat_map(|report| {
         report.violations.iter().map(|violation| {
@@ -329,9 +336,9 @@ pub fn violations(reports: &[Report]) -> Vec<Finding> {
             Finding::new(report.checker, evidence)
         })
     });
-    // A wrong history is more likely to exceed a checker's limits.
+    // Undecided objects count as findings, because an invalid history is more likely to exceed a checker's limits.
     let undecided = reports.iter().filter(|report| report.undecided_total > 0).map(|report| {
-        let why = format!("{} objects of {}", report.undecided_total, report.checker);
+        let why = format!("{} objects left undecided by the {} checker", report.undecided_total, report.checker);
         Finding::new("UNDECIDED", why)
     });
     broken.chain(undecided).collect()
@@ -352,8 +359,8 @@ mod tests {
         let mut leaders = Leaders::default();
         assert_eq!(leaders.add(1, 7, "node1"), None);
         assert_eq!(leaders.add(1, 7, "node1"), None);
-        assert_eq!(leaders.add(1, 8, "node2"), None, "another term");
-        assert_eq!(leaders.add(0, 7, "node2"), None, "another group");
+        assert_eq!(leaders.add(1, 8, "node2"), None, "another term may have another leader");
+        assert_eq!(leaders.add(0, 7, "node2"), None, "another group may have another leader");
         let items = json!([
             {"group": 1, "term": "8", "leader": "node2"},
             {"group": 1, "term": 9},
@@ -412,12 +419,12 @@ mod tests {
         };
         end(0, 70);
         assert_eq!(count(&[]), (1, 1));
-        assert_eq!(count(&[]), (0, 0), "it was reported");
+        assert_eq!(count(&[]), (0, 0), "an exit should be reported only once");
         end(0, 76);
         end(1, 76);
-        assert_eq!(count(&[injected("ring-corrupt", 1)]), (1, 2), "of node2");
+        assert_eq!(count(&[injected("ring-corrupt", 1)]), (1, 2), "only the exit on node2 is explained");
         end(1, 76);
-        assert_eq!(count(&[]), (0, 1), "the round after");
+        assert_eq!(count(&[]), (0, 1), "the fault also explains an exit in the next round");
         end(1, 76);
         assert_eq!(count(&[]), (1, 1));
     }
@@ -431,7 +438,7 @@ mod tests {
             (Some(70), false, 1),
             (Some(69), false, 0),
             (Some(80), false, 0),
-            // A final code is a finding even if a fault ended the node.
+            // A fatal exit code is a finding even if a fault stopped the node.
             (Some(81), true, 1),
         ] {
             let exit = Exit { node: 0, code, expected };

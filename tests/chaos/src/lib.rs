@@ -1,8 +1,11 @@
-//! Chaos tests: real nodes and disks under seeded faults and mixed clients, and checks of what the clients saw.
+//! Chaos tests that run real nodes and disks under seeded faults and a mixed workload, and check what the clients
+//! observed.
 //!
-//! The seed of a [`round`] decides the [`schedule`] of faults (from the table in [`fault`]) and the clients' choices ([`workload`]), but not the
-//! timing. Clients ([`client`]) use REST and gRPC through all nodes and record what they do. Then the [`cluster`] is healed, and [`judge`] checks
-//! that it serves, that its replicas are equal, and that the history keeps every promise. [`chains`] checks TamperLock. [`gaps`] are pauses of writes.
+//! The seed of a [`round`] determines the [`schedule`] of faults (from the table in [`fault`]) and the clients' choices
+//! ([`workload`]), but not the timing. Clients ([`client`]) send REST and gRPC requests to all nodes and record their
+//! operations. The [`cluster`] is then healed, and [`checks`] verifies that it is available, that its replicas are
+//! equal, and that the history satisfies all guarantees. [`chains`] checks TamperLock, and [`gaps`] measures write
+//! pauses.
 //!
 //! Invariant: only processes that a [`cluster::TestCluster`] has started are signalled, and none outlives it.
 

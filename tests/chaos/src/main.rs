@@ -1,4 +1,4 @@
-//! `maree-db-chaos`: see the library.
+//! The `maree-db-chaos` executable. See the library documentation for an overview.
 
 use clap::Parser;
 use mareedb_chaos::campaign::{Args, campaign};
@@ -12,7 +12,7 @@ use std::process::ExitCode;
 #[command(
     name = "maree-db-chaos",
     version,
-    about = "Real nodes under seeded faults, and the judgement of what their clients saw"
+    about = "Run real nodes under seeded faults and check what their clients observed"
 )]
 struct Cli {
     #[command(flatten)]
@@ -30,7 +30,7 @@ fn main() -> ExitCode {
     }
 }
 
-#[allow(clippy::print_stdout, reason = "its output is its purpose")]
+#[allow(clippy::print_stdout, reason = "the runner prints its results")]
 fn run(args: &Args) -> Result<(), String> {
     if let Some(path) = &args.summary {
         print!("{}", results::summary(&results::read(path)?));
@@ -44,7 +44,7 @@ fn run(args: &Args) -> Result<(), String> {
         .worker_threads(2)
         .enable_all()
         .build()
-        .map_err(|error| format!("cannot start: {error}"))?
+        .map_err(|error| format!("cannot start the async runtime: {error}"))?
         .block_on(async {
             tokio::select! {
                 done = campaign(args, &server) => done,
@@ -58,7 +58,7 @@ fn build() -> Result<(), String> {
     let mut command = mareedb_testbed::process::cargo();
     command.args(["build", "--locked", "-p", "maree-db-server"]);
     command.args(["--features", "maree-db-server/faults", "--bin", SERVER_WITH_FAULTS]);
-    // It makes the certificates and users.
+    // The CLI is needed to create certificates and users.
     command.args(["-p", "maree-db-cli", "--bin", "maree-db-cli"]);
     if !cfg!(debug_assertions) {
         command.arg("--release");

@@ -1,27 +1,28 @@
-//! `cargo chaos --partitions`: a cluster whose partitions have three replicas each, and are split and moved.
+//! Support for `cargo chaos --partitions`, which splits and moves partitions with three replicas each.
 
 use crate::cluster::TestCluster;
 use crate::judge::{Finding, HEAL_LIMIT};
 use mareedb_api::v1::PartitionStatus;
 use std::time::{Duration, Instant};
 
-/// Lines for `[cluster]`. Nodes that a fault keeps down are away for so long that their replicas are made anew.
+/// Settings for the `[cluster]` section. `heal_after_ms` is short enough that replicas are recreated elsewhere while a
+/// fault keeps their node down.
 pub(crate) const SETTINGS: [&str; 2] = ["placement = \"spread\"", "heal_after_ms = 2000"];
-/// Replicas of each partition.
+/// Number of replicas per partition.
 pub(crate) const REPLICAS: usize = 3;
-/// A cluster serves for so many rounds: each adds partitions, and none are merged.
+/// Number of rounds before the cluster is replaced. Each round adds partitions, and they are never merged.
 pub(crate) const ROUNDS: u64 = 5;
-/// A node shows the digests of so many groups. Seals compare the others.
+/// Number of groups for which a node reports digests. The other groups are compared by seals.
 pub(crate) const DIGESTS_SHOWN: usize = 32;
 
 impl TestCluster {
-    /// The partitions as a node shows them.
+    /// Returns the partitions as reported by one node.
     pub(crate) async fn partitions(&self, at: usize) -> Option<Vec<PartitionStatus>> {
         let mut list = self.get_json(at, "/v1/cluster/partitions").await?;
         serde_json::from_value(list["partitions"].take()).ok()
     }
 
-    /// LIVE-4: waits until no partition is being split or moved, and each has its replicas on members.
+    /// Waits until no partition is being split or moved, and each has all its replicas on current members (LIVE-4).
     pub(crate) async fn await_partitions_at_rest(&self) -> Result<(), Finding> {
         let (end, names) = (Instant::now() + HEAL_LIMIT, self.names());
         let is_at_rest = |it: &PartitionStatus| {
@@ -40,7 +41,7 @@ impl TestCluster {
                 return Ok(());
             }
             if Instant::now() > end {
-                return Err(Finding::new("LIVE-4", format!("a partition does not come to rest: {busy:?}")));
+                return Err(Finding::new("LIVE-4", format!("timed out waiting for a partition to settle: {busy:?}")));
             }
             tokio::time::sleep(Duration::from_millis(50)).await;
         }

@@ -1,6 +1,8 @@
-//! Programs of the Rust client beside a round's load: watches of all its keys, holders of one lock, keys that expire, and backups.
+//! Programs that use the Rust client alongside a round's workload: watches on all its keys, contenders for one lock,
+//! expiring keys, and backups.
 //!
-//! The checkers `events` and `locks` judge them. A backup has to hold what a watch had seen at its revision.
+//! The `events` and `locks` checkers validate their observations. A backup must match the state that a watch observed
+//! at the backup's revision.
 
 use crate::judge::{Finding, HEAL_LIMIT, violations};
 use mareedb_client::{Client, Connection, Error, ErrorCode, Event, backup, prefix, v1};
@@ -16,12 +18,12 @@ use tokio::time::{Instant, sleep, timeout};
 const TIMEOUT: Duration = Duration::from_secs(3);
 const LEASE_TTL: Duration = Duration::from_secs(1);
 const KEY_TTL: Duration = Duration::from_millis(700);
-/// Between two steps of a program.
+/// Delay between two steps of a program.
 const PACE: Duration = Duration::from_millis(100);
 const BACKUP_PACE: Duration = Duration::from_secs(2);
 const HOLDERS: usize = 3;
 
-/// By key, the revision of its last write and its value.
+/// Maps each key to the revision of its last write and its value.
 type Contents = BTreeMap<Vec<u8>, (u64, Vec<u8>)>;
 
 #[derive(Default)]
@@ -29,7 +31,7 @@ struct Seen {
     watches: BTreeMap<usize, events::Watch>,
     writes: Vec<events::Change>,
     holds: Vec<locks::Hold>,
-    /// By key, until when it has to live.
+    /// The earliest time at which each key may expire, in ns since the start.
     lives: BTreeMap<Vec<u8>, u64>,
     ends: Vec<locks::End>,
     backups: Vec<(u64, Contents)>,
@@ -37,11 +39,11 @@ struct Seen {
 }
 
 struct Shared {
-    /// Of the round's keys, and of the programs' own.
+    /// The key prefixes of the round's workload and of the programs.
     prefixes: [String; 2],
     began: Instant,
     seen: Mutex<Seen>,
-    /// Notified when a watch has been told something, or has ended.
+    /// Notified when a watch receives a message or terminates.
     told: watch::Sender<()>,
 }
 
@@ -64,14 +66,14 @@ fn to_change(change: v1::Change) -> events::Change {
 
 impl Shared {
     fn seen(&self) -> MutexGuard<'_, Seen> {
-        self.seen.lock().expect("nobody panics with it")
+        self.seen.lock().expect("the mutex is not poisoned")
     }
 
     fn now_ns(&self) -> u64 {
         u64::try_from(self.began.elapsed().as_nanos()).unwrap_or(u64::MAX)
     }
 
-    /// Notes an error that no fault explains.
+    /// Records a finding unless a fault can explain the error.
     fn failed(&self, doing: &str, error: &Error) {
         if !error.is_temporary() && !matches!(error.code(), Some(ErrorCode::NotFound | ErrorCode::RevisionCompacted)) {
             self.seen().findings.push(Finding::new("ANSWER", format!("{doing}: {error}")));
@@ -85,8 +87,8 @@ impl Shared {
                 Ok(Event::Progress(revision)) => (revision, Vec::new()),
                 Ok(Event::Interrupted(_)) => continue,
                 Err(error) => {
-                    self.failed("a watch", &error);
-                    // WATCH-6: what it was told may have been wrong.
+                    self.failed("watch failed", &error);
+                    // Discard the watch's events, which may have been incorrect (WATCH-6).
                     self.seen().watches.remove(&number);
                     return self.told.send_replace(());
                 }
@@ -106,7 +108,8 @@ impl Shared {
         }
     }
 
-    /// Holds the lock for a while. Each third time it stands still until its lease has ended, and then tries to write.
+    /// Acquires the lock and writes while holding it. On every third turn, lets the lease expire and keeps trying to
+    /// write.
     async fn hold(&self, client: &Client, turn: usize) -> Result<(), Error> {
         let lease = client.lease(LEASE_TTL).await?;
         let lock = client.lock(format!("{}lock", self.prefixes[1]), &lease).await?;
@@ -166,10 +169,11 @@ impl Shared {
 }
 
 impl Programs {
-    /// Starts them on a healthy cluster, before anything is written under `label`. Each watch begins at another one of the endpoints.
+    /// Starts the programs. The cluster must be healthy and have no keys under `label`. Each watch initially connects
+    /// to a different endpoint.
     ///
     /// # Errors
-    /// A watch cannot begin.
+    /// Returns an error if a watch cannot be opened.
     pub async fn start(endpoints: &[String], label: &str) -> Result<Programs, String> {
         let prefixes = [format!("{label}/"), format!("programs-{label}/")];
         let shared =
@@ -188,13 +192,13 @@ impl Programs {
         for number in 0..endpoints.len() {
             let ranges = shared.prefixes.iter().map(prefix).collect();
             let request = v1::WatchRequest { ranges, previous: true, progress_ms: 200, ..v1::WatchRequest::default() };
-            // On a busy machine a partition that was just split may need longer than one request.
+            // Retry, because on a busy machine a newly split partition may not be ready within one request timeout.
             let watch = loop {
                 match client(number).watch_by(request.clone()).await {
                     Err(error) if error.is_temporary() && shared.began.elapsed() < crate::judge::HEAL_LIMIT => {
                         tokio::time::sleep(Duration::from_millis(50)).await;
                     }
-                    opened => break opened.map_err(|error| format!("a watch: {error}"))?,
+                    opened => break opened.map_err(|error| format!("cannot open a watch: {error}"))?,
                 }
             };
             let prefixes = shared.prefixes.clone().map(String::into_bytes).into();
@@ -208,7 +212,7 @@ impl Programs {
             working.spawn(async move {
                 for turn in number.. {
                     if let Err(error) = shared.hold(&client, turn).await {
-                        shared.failed("a lock", &error);
+                        shared.failed("lock holder failed", &error);
                     }
                     sleep(PACE).await;
                 }
@@ -218,7 +222,7 @@ impl Programs {
         working.spawn(async move {
             for number in 0.. {
                 if let Err(error) = own.put_expiring(&writer, number).await {
-                    own.failed("a put with a TTL", &error);
+                    own.failed("put with a TTL failed", &error);
                 }
                 sleep(PACE).await;
             }
@@ -228,7 +232,7 @@ impl Programs {
             loop {
                 sleep(BACKUP_PACE).await;
                 match own.back_up(&reader, &dir.path().join("backup")).await {
-                    Err(backup::BackupError::Cluster(error)) => own.failed("a backup", &error),
+                    Err(backup::BackupError::Cluster(error)) => own.failed("backup failed", &error),
                     Err(error) => own.seen().findings.push(Finding::new("BACKUP", error.to_string())),
                     Ok(()) => {}
                 }
@@ -237,12 +241,13 @@ impl Programs {
         Ok(Programs { shared, client: client(0).with_timeout(HEAL_LIMIT), watching, working })
     }
 
-    /// Ends all but the watches.
+    /// Stops all programs except the watches.
     pub async fn stop(&mut self) {
         self.working.shutdown().await;
     }
 
-    /// Waits until all keys that can end have, and all watches know that. Returns what there is then.
+    /// Waits until all keys with a TTL or lease have expired and all watches have caught up. Returns the round's
+    /// remaining keys.
     async fn settle(&self) -> Result<Vec<v1::Item>, Error> {
         let [round, own] = &self.shared.prefixes;
         let mut told = self.shared.told.subscribe();
@@ -259,7 +264,8 @@ impl Programs {
         Ok(list.items)
     }
 
-    /// Judges them, on a cluster that is healed. `is_tampered`: a copy was made wrong on purpose, and may have told anything. Also returns how much was checked.
+    /// Checks the programs' observations on a healed cluster. Returns the findings and the number of items checked of
+    /// each kind. `is_tampered` means that a replica was deliberately corrupted and may have returned arbitrary data.
     pub async fn check(mut self, is_tampered: bool) -> (Vec<Finding>, BTreeMap<String, u64>) {
         let settled = timeout(HEAL_LIMIT, self.settle()).await;
         self.watching.shutdown().await;
@@ -272,11 +278,11 @@ impl Programs {
                 previous: None,
             })),
             Ok(Err(error)) => {
-                seen.findings.push(Finding::new("LIVE-4", format!("a healed cluster does not list: {error}")))
+                seen.findings.push(Finding::new("LIVE-4", format!("cannot list keys after the cluster was healed: {error}")))
             }
             Err(_) => seen
                 .findings
-                .push(Finding::new("LIVE-4", "in a healed cluster keys do not expire, or watches do not go on")),
+                .push(Finding::new("LIVE-4", "keys did not expire, or watches stalled, after the cluster was healed")),
         }
         let watches: Vec<events::Watch> = seen.watches.into_values().filter(|_| !is_tampered).collect();
         let mut backups = 0;
@@ -288,7 +294,7 @@ impl Programs {
             if let Some(key) = differs(contents, watch, *revision) {
                 seen.findings.push(Finding::new(
                     "BACKUP",
-                    format!("'{}' is not as it was at revision {revision}", key.escape_ascii()),
+                    format!("'{}' in the backup does not match its state at revision {revision}", key.escape_ascii()),
                 ));
             }
         }
@@ -299,7 +305,7 @@ impl Programs {
     }
 }
 
-/// A key that a backup has otherwise than a watch had seen it at this revision.
+/// Returns a key whose state in the backup differs from what the watch observed at `revision`.
 fn differs(backup: &Contents, watch: &events::Watch, revision: u64) -> Option<Vec<u8>> {
     let mut expected: Contents =
         backup.iter().filter(|(_, (at, _))| *at <= watch.from).map(|(key, it)| (key.clone(), it.clone())).collect();

@@ -1,4 +1,4 @@
-//! Results of rounds as JSON lines, and the table that summarises a file of them.
+//! Stores round results as JSON lines, and summarises a results file as a table.
 
 use crate::fault;
 use crate::gaps::InjectedFault;
@@ -13,49 +13,50 @@ use std::fs::File;
 use std::io::Write as _;
 use std::path::Path;
 
-/// The result of a round, one line of the file; see docs/chaos.md.
+/// The result of a round, stored as one line of the results file. See docs/chaos.md.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RoundResult {
     /// Seed of the round.
     pub seed: u64,
     /// Number of nodes.
     pub nodes: usize,
-    /// How faults followed each other: `alone`, `pairs` or `storm`.
+    /// The fault pattern: `alone`, `pairs` or `storm`.
     pub manner: String,
-    /// Length of the load, in seconds.
+    /// Duration of the load, in seconds.
     pub load_s: u64,
-    /// Number of clients for each node.
+    /// Number of clients per node.
     #[serde(default = "default_clients")]
     pub clients: u8,
-    /// Number of faults that took place, by name.
+    /// Number of faults that occurred, by name.
     pub faults: BTreeMap<String, u64>,
     /// Operations by outcome: `ok`, `failed`, `unknown`.
     pub ops: BTreeMap<String, u64>,
     /// Number of operations that were checked.
     pub checked: u64,
-    /// What was checked of the [programs](crate::programs): `events`; holds and ends, as `locks`; `backups`.
+    /// Number of items checked for the [programs](crate::programs): `events`, `locks` (lock acquisitions and key
+    /// expirations) and `backups`.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub programs: BTreeMap<String, u64>,
-    /// Number of objects on which a checker came to no result.
+    /// Number of objects for which a checker was inconclusive.
     pub undecided: u64,
-    /// The gap of each fault that was alone, in ms, by name; see [`crate::gaps`].
+    /// The gap of each isolated fault in ms, by fault name. See [`crate::gaps`].
     pub gaps_ms: BTreeMap<String, Vec<u64>>,
     /// Time until every node served again after the faults, in ms.
     pub heal_ms: u64,
-    /// Ends of daemons by name and exit code, for example `storaged 76`.
+    /// Number of daemon exits by name and exit code, for example `storaged 76`.
     #[serde(default)]
     pub ends: BTreeMap<String, u64>,
-    /// Names of the promises that were broken.
+    /// The ids of the violated guarantees.
     pub violations: Vec<String>,
 }
 
-/// The clients of rounds whose lines lack the field.
+/// Returns the client count for results that were written without that field.
 const fn default_clients() -> u8 {
     4
 }
 
 impl RoundResult {
-    /// The result of a round before it is checked.
+    /// Creates the result of a round that has not been checked yet.
     pub fn new(plan: &Plan, nodes: usize, schedule: &Schedule, happened: &[InjectedFault]) -> RoundResult {
         let mut faults = BTreeMap::new();
         for fault in happened {
@@ -94,14 +95,14 @@ impl RoundResult {
         *self.ops.entry(outcome.to_owned()).or_insert(0) += 1;
     }
 
-    /// Counts the end of a daemon.
+    /// Counts a daemon exit.
     pub fn count_exit(&mut self, daemon: &str, code: i32) {
         *self.ends.entry(format!("{daemon} {code}")).or_insert(0) += 1;
     }
 
     /// Adds the results of the checks.
     pub fn add_reports(&mut self, reports: &[Report], heal_ms: u64, findings: &[Finding]) {
-        // Not the sum over reports, since some checkers check the same operations.
+        // Summing the reports would overcount, because several checkers can check the same operation.
         self.checked = self.ops.values().sum();
         self.undecided = reports.iter().map(|report| report.undecided_total).sum();
         self.heal_ms = heal_ms;
@@ -111,10 +112,10 @@ impl RoundResult {
     }
 }
 
-/// Appends a line to a file.
+/// Appends a round's result to the results file.
 ///
 /// # Errors
-/// The file cannot be written.
+/// Returns an error if the file cannot be written.
 pub fn append(path: &Path, line: &RoundResult) -> std::io::Result<()> {
     if let Some(parent) = path.parent() {
         std::fs::create_dir_all(parent)?;
@@ -125,10 +126,10 @@ pub fn append(path: &Path, line: &RoundResult) -> std::io::Result<()> {
     file.write_all(text.as_bytes())
 }
 
-/// Reads a file of lines.
+/// Reads a results file.
 ///
 /// # Errors
-/// It cannot be read, or a line is not a result.
+/// Returns an error if the file cannot be read or a line cannot be parsed.
 pub fn read(path: &Path) -> Result<Vec<RoundResult>, String> {
     let text = std::fs::read_to_string(path).map_err(|error| format!("{}: {error}", path.display()))?;
     text.lines()
@@ -156,7 +157,7 @@ pub fn summary(lines: &[RoundResult]) -> String {
         violated.count()
     );
     text.push_str(
-        "| fault | times | alone | gap p50 ms | p99 ms | max ms | limit ms | beyond | rounds | with a violation |\n",
+        "| fault | count | isolated | gap p50 ms | p99 ms | max ms | limit ms | over limit | rounds | with a violation |\n",
     );
     text.push_str("|---|---:|---:|---:|---:|---:|---:|---:|---:|---:|\n");
     let mut names: Vec<&String> = lines.iter().flat_map(|line| line.faults.keys()).collect();
@@ -195,11 +196,11 @@ pub fn summary(lines: &[RoundResult]) -> String {
     }
     if !ends.is_empty() {
         let ends: Vec<String> = ends.iter().map(|(end, times)| format!("{end}: {times}")).collect();
-        let _ = writeln!(text, "\nEnds of daemons by exit code: {}.", ends.join(", "));
+        let _ = writeln!(text, "\nDaemon exits by exit code: {}.", ends.join(", "));
     }
     let _ = writeln!(
         text,
-        "\nOperations: {} done, {} certainly without effect, {} with an unknown outcome.",
+        "\nOperations: {} succeeded, {} failed without effect, {} with an unknown outcome.",
         sums("ok"),
         sums("failed"),
         sums("unknown")

@@ -1,4 +1,4 @@
-//! One round: clients work while faults are injected, then the cluster is healed and everything is checked.
+//! Runs one round: injects faults under client load, then heals the cluster and runs all checks.
 
 use crate::chains::Heads;
 use crate::client::{Api, Client, Reply, Request, Step, Target};
@@ -26,33 +26,33 @@ const DELETE_BATCH: usize = 100;
 pub struct Plan {
     /// Seed of the schedule and of the clients' choices.
     pub seed: u64,
-    /// Length of the load.
+    /// Duration of the load.
     pub load: Duration,
-    /// Limit of operations a second, for all clients together.
+    /// Maximum number of operations per second, across all clients.
     pub rate: u32,
-    /// Number of clients for each node; half of them use gRPC.
+    /// Number of clients per node. Half of them use gRPC.
     pub clients: u8,
-    /// The faults that the schedule may have.
+    /// The faults that may be scheduled.
     pub faults: Vec<&'static Fault>,
-    /// A violation that the checks have to find.
+    /// A deliberate bug that the checks must detect.
     pub planted_fault: PlantedFault,
-    /// Whether the keys are kept, to be read again after later rounds.
+    /// Whether the keys are retained, to be checked again after later rounds.
     pub keep_keys: bool,
 }
 
-/// A round that is over.
+/// A completed round.
 pub struct Round {
-    /// Its figures, for the file of results.
+    /// The round's entry for the results file.
     pub line: RoundResult,
-    /// The faults, as they were planned.
+    /// The planned faults.
     pub schedule: Schedule,
-    /// How the liars have lied; `None`: there are none.
+    /// The behaviour of the Byzantine nodes, if there were any.
     pub lie: Option<&'static str>,
     /// The clients' operations.
     pub history: History,
     /// The violations.
     pub findings: Vec<Finding>,
-    /// The keys that were kept, with [`Plan::keep_keys`].
+    /// The retained keys, if [`Plan::keep_keys`] was set.
     pub kept: Option<KeptKeys>,
 }
 
@@ -69,10 +69,10 @@ impl Round {
 /// Runs a round on a healthy cluster.
 ///
 /// # Errors
-/// The runner itself fails.
+/// Returns an error if the runner itself fails.
 pub async fn run(cluster: &Arc<TestCluster>, plan: &Plan, cursors: &mut LogCursors) -> Result<Round, String> {
     let load_ms = u64::try_from(plan.load.as_millis()).unwrap_or(u64::MAX);
-    // Not only from the schedule: they are frequent, and would take the time of the others.
+    // Remove inapplicable partition faults before scheduling. Their high weights would crowd out the other faults.
     let mut faults = plan.faults.clone();
     faults.retain(|fault| cluster.has_partitions || fault.need != Requirement::Partitions);
     let mut schedule = Schedule::new(plan.seed, cluster.count(), load_ms, &faults);
@@ -149,7 +149,7 @@ pub async fn run(cluster: &Arc<TestCluster>, plan: &Plan, cursors: &mut LogCurso
     if healed.is_ok() {
         let unread = read_all(workload, new_client(clients), random, judge::HEAL_LIMIT).await;
         findings.extend(unread.into_iter().map(|what| {
-            let why = format!("a healed cluster does not answer for {what}");
+            let why = format!("cannot read {what} after the cluster was healed");
             Finding::new("LIVE-4", why)
         }));
         let is_tampered = happened.iter().any(|fault| fault.kind == "odd-outcome" || fault.kind == "tree-edited");
@@ -181,7 +181,7 @@ pub async fn run(cluster: &Arc<TestCluster>, plan: &Plan, cursors: &mut LogCurso
     findings.extend(judge::check_refusals(&refused, &exits, &happened));
     findings.extend(unreadable.into_iter().map(|what| Finding::new("ANSWER", what)));
     let history = recorder.take().map_err(|error| error.to_string())?;
-    // On a blocking thread, so that the cluster's background tasks go on.
+    // Use a blocking thread, so that the cluster's background tasks keep running.
     let (copy, has_partitions) = (history.clone(), cluster.has_partitions);
     let reports = tokio::task::spawn_blocking(move || judge::check_history(&copy, has_partitions))
         .await
@@ -191,7 +191,7 @@ pub async fn run(cluster: &Arc<TestCluster>, plan: &Plan, cursors: &mut LogCurso
     let mut line = RoundResult::new(plan, cluster.count(), &schedule, &happened);
     for (at, gap_ms) in acks.gaps(&happened, end_ms) {
         line.add_gap(happened[at].kind, gap_ms);
-        // Beside two liars one fault is too many.
+        // With two Byzantine nodes, any further fault exceeds what the cluster tolerates, so pauses are expected.
         findings.extend(judge::check_gap(&happened[at], gap_ms).filter(|_| lie.is_none()));
     }
     for (_, daemon, code) in ends {
@@ -221,7 +221,7 @@ fn targets(cluster: &TestCluster) -> Vec<Target> {
         .collect()
 }
 
-/// A client for each node, to read from that one only.
+/// Creates one client per node, for reading from that node only.
 fn readers(cluster: &TestCluster, label: &str) -> Vec<Client> {
     let (targets, acks) = (Arc::new(targets(cluster)), Arc::new(AckLog::new(cluster.count())));
     (0..cluster.count())
@@ -233,10 +233,10 @@ fn readers(cluster: &TestCluster, label: &str) -> Vec<Client> {
         .collect()
 }
 
-/// Reads the keys that an earlier round has kept from every node, and deletes them.
+/// Checks the retained keys of an earlier round on every node, and then deletes them.
 ///
 /// # Errors
-/// They have changed.
+/// Returns a finding if the keys have changed.
 pub async fn recheck_kept(cluster: &TestCluster, kept: &KeptKeys) -> Result<(), Finding> {
     let mut clients = readers(cluster, &kept.label);
     contents::check_kept(cluster, &mut clients, kept).await?;
@@ -253,7 +253,7 @@ async fn delete_keys(mut client: Client, label: &str) {
     for some in items.chunks(DELETE_BATCH) {
         let steps = some.iter().map(|item| Step::Delete(item.key.clone()));
         let request = Request::Txn(Vec::new(), steps.collect());
-        // Keys that stay do no harm: later rounds use others.
+        // Leftover keys are harmless, because later rounds use different prefixes.
         let _ = client.send(&request, true).await;
     }
 }

@@ -1,19 +1,19 @@
-//! The faults of a round and their times, which depend on nothing but the seed.
+//! Derives a round's faults and their times deterministically from the seed.
 //!
-//! The state in which a fault finds the cluster, for example who leads, cannot be repeated.
+//! The cluster's state when a fault occurs, such as which node is the leader, is not reproducible.
 
 use crate::fault::{Fault, Scope};
 use mareedb_history::Random;
 use serde::{Serialize, Serializer};
 
-/// Time of the first fault, when clients have started.
+/// Time of the first fault, which allows the clients to start first.
 const FIRST_MS: u64 = 300;
 
-/// The node that a fault hits.
+/// Selects the target node of a fault.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Place {
-    /// The leader at that time.
+    /// The leader at the time of injection.
     Leader,
     /// The follower with this number, counted from the leader.
     Follower(usize),
@@ -24,14 +24,14 @@ pub enum Place {
 /// A planned fault.
 #[derive(Clone, Debug, Serialize)]
 pub struct Injection {
-    /// When it begins, in ms after the start of the load.
+    /// The start time, in ms after the start of the load.
     pub at_ms: u64,
-    /// How long it lasts, in ms.
+    /// The duration in ms.
     pub for_ms: u64,
-    /// Its entry in the table.
+    /// The entry in the fault table.
     #[serde(serialize_with = "name")]
     pub fault: &'static Fault,
-    /// The node that it hits.
+    /// The target node.
     pub place: Place,
     /// Seed of the fault's own random choices.
     pub salt: u64,
@@ -41,33 +41,33 @@ fn name<S: Serializer>(fault: &&'static Fault, to: S) -> Result<S::Ok, S::Error>
     to.serialize_str(fault.name)
 }
 
-/// How faults follow each other.
+/// The way in which a round's faults are spaced in time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Manner {
-    /// One after the other, with time to recover in between.
+    /// One fault at a time, with time to recover in between.
     Alone,
-    /// Two at a time.
+    /// Two faults at a time.
     Pairs,
-    /// At random times, whether they overlap or not.
+    /// Faults at random times, which may overlap.
     Storm,
 }
 
 /// All faults of a round.
 #[derive(Clone, Debug, Serialize)]
 pub struct Schedule {
-    /// The seed that it follows from.
+    /// The seed from which the schedule was generated.
     pub seed: u64,
-    /// How faults follow each other.
+    /// The spacing of the faults.
     pub manner: Manner,
-    /// When clients stop, in ms.
+    /// The time at which the clients stop, in ms.
     pub load_ms: u64,
-    /// The faults, in order of time.
+    /// The faults in chronological order.
     pub injections: Vec<Injection>,
 }
 
 impl Schedule {
-    /// The schedule of a seed.
+    /// Generates the schedule for a seed.
     pub fn new(seed: u64, nodes: usize, load_ms: u64, faults: &[&'static Fault]) -> Schedule {
         let mut random = Random::new(seed).fork("schedule", 0);
         let manner = *random.pick(&[Manner::Alone, Manner::Alone, Manner::Pairs, Manner::Storm, Manner::Storm]);
@@ -76,7 +76,7 @@ impl Schedule {
         while !faults.is_empty() {
             let first = draw_fault(&mut random, faults, nodes, at_ms);
             if first.at_ms + first.for_ms + 200 > load_ms {
-                // The first fault that does not fit any more ends the schedule.
+                // The schedule ends at the first fault that no longer fits.
                 break;
             }
             let ends_ms = first.at_ms + first.for_ms;
@@ -117,15 +117,15 @@ fn draw_fault(random: &mut Random, faults: &[&'static Fault], nodes: usize, at_m
             left = left.saturating_sub(fault.weight);
             here
         })
-        .expect("below the sum of all weights");
+        .expect("the random number is below the total weight");
     let others = nodes.saturating_sub(1).max(1) as u64;
-    let number = |bound: u64, random: &mut Random| usize::try_from(random.below(bound)).expect("few nodes");
+    let number = |bound: u64, random: &mut Random| usize::try_from(random.below(bound)).expect("a node index fits in usize");
     let place = match random.below(5) {
         0 | 1 => Place::Leader,
         2 | 3 => Place::Follower(number(others, random)),
         _ => Place::Node(number(nodes as u64, random)),
     };
-    // Mostly short ones: they find as much, and leave time for more.
+    // Prefer short faults: they find as many bugs and leave time for more faults.
     let (low, high) = fault.duration_ms;
     let high = if random.percent(60) { low + (high - low) / 4 } else { high };
     Injection { at_ms, for_ms: random.between((low, high)), fault, place, salt: random.draw() }

@@ -1,4 +1,4 @@
-//! Any frames as a backup are pages, which come back when they are written again, or an error with a message.
+//! Fuzzes the backup reader. Arbitrary frames must yield pages that round-trip, or an error with a message.
 
 use super::{next, stream};
 use bytes::Bytes;
@@ -6,18 +6,18 @@ use mareedb_api::v1::{self, backup_record::Record};
 use mareedb_client::backup::{FileError, Reader, Writer};
 use prost::Message;
 
-/// Bytes of a file's head, the last four of which are its checksum.
+/// Size of the file header, including its trailing four-byte checksum.
 const HEAD_BYTES: usize = 36;
 
 fn write(moment: &v1::BackupMoment, pages: &[v1::BackupPage]) -> Vec<u8> {
-    let mut writer = Writer::new(Vec::new(), moment, None).expect("memory");
+    let mut writer = Writer::new(Vec::new(), moment, None).expect("writing to memory cannot fail");
     for page in pages {
-        writer.page(page).expect("memory");
+        writer.page(page).expect("writing to memory cannot fail");
     }
-    writer.finish().expect("memory").0
+    writer.finish().expect("writing to memory cannot fail").0
 }
 
-/// The moment, the pages, and the error that has ended them.
+/// Reads a backup. Returns its metadata, its pages, and the error that stopped the read, if any.
 fn read(
     file: &[u8],
     secret: Option<&[u8]>,
@@ -31,14 +31,15 @@ fn read(
     }
 }
 
-/// The input is whether a key is given, a head and the contents of frames, which get their checksums; then bytes that follow as they are.
+/// Runs the target. The input encodes whether a key is supplied, the header, and the frame contents, to which valid
+/// checksums are added. Any remaining bytes are appended unchanged.
 pub fn run(mut bytes: &[u8]) {
     let Some((has_key, head, frames)) = next::<(bool, Bytes, Vec<Bytes>)>(&mut bytes) else {
         return;
     };
     let mut file = [&head[..], &crc32c::crc32c(&head).to_le_bytes()].concat();
     for frame in frames {
-        let len = u32::try_from(frame.len()).expect("a short input").to_le_bytes();
+        let len = u32::try_from(frame.len()).expect("inputs are small").to_le_bytes();
         let sum = crc32c::crc32c_append(crc32c::crc32c(&len), &frame);
         file.extend([&len[..], &sum.to_le_bytes(), &frame].concat());
     }
@@ -46,7 +47,7 @@ pub fn run(mut bytes: &[u8]) {
     match read(&file, has_key.then_some(b"key")) {
         Ok((moment, pages, end)) => {
             assert!(end.is_none_or(|error| !error.to_string().is_empty()));
-            let again = read(&write(&moment, &pages), None).expect("it was written");
+            let again = read(&write(&moment, &pages), None).expect("the rewritten backup should be readable");
             assert!((again.0, again.1) == (moment, pages) && again.2.is_none());
         }
         Err(error) => assert!(!error.to_string().is_empty()),
@@ -63,7 +64,7 @@ pub fn seeds() -> Vec<Vec<u8>> {
     };
     let moment = v1::BackupMoment { revision: 7, ..v1::BackupMoment::default() };
     let file = write(&moment, std::slice::from_ref(&page));
-    // A frame ends with its kind.
+    // The last byte of a frame is its kind.
     let frames = [(moment.encode_to_vec(), 1), (page.encode_to_vec(), 2)]
         .map(|(content, kind)| Bytes::from([content, vec![kind]].concat()));
     let end = HEAD_BYTES + frames.iter().map(|frame| 8 + frame.len()).sum::<usize>();

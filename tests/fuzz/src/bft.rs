@@ -1,6 +1,7 @@
-//! What a validator that lies can send in BFT mode. The target signs it with that validator's key.
+//! Fuzzes the input that a Byzantine validator can send. The target signs the input with that validator's key.
 //!
-//! BFT-9: a block that is valid becomes entries that storaged can read. The engine copes with any inputs, and signs one vote for a slot (BFT-1).
+//! A valid block must produce entries that storaged can read (BFT-9). The engine must tolerate arbitrary input and sign
+//! at most one vote per slot (BFT-1).
 
 use super::{next, stream};
 use bytes::Bytes;
@@ -22,7 +23,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, LazyLock};
 
 const AUTHOR: NodeId = NodeId(1);
-/// The validator whose engine gets the inputs.
+/// The validator whose engine receives the inputs.
 const ME: NodeId = NodeId(3);
 
 /// The configuration, and the keys of [`AUTHOR`].
@@ -57,7 +58,8 @@ static CLUSTER: LazyLock<(ClusterConfig, Keys)> = LazyLock::new(|| {
     (config, keys)
 });
 
-/// The first byte says what the others are: a message, a header and the body of a bundle, inputs of the engine, or a client's signature.
+/// Runs the target. The first byte selects how the rest is interpreted: as a message, a block header with a bundle
+/// body, engine inputs, or a client signature.
 pub fn run(bytes: &[u8]) {
     let Some((which, bytes)) = bytes.split_first() else {
         return;
@@ -106,7 +108,7 @@ fn propose(mut bytes: &[u8]) {
     assert_eq!(blocks_of(&entries), [(block, Certificate::default())]);
 }
 
-/// Takes every signature but one in the name of [`ME`] that it has not made.
+/// A signer that accepts every signature, except for votes attributed to [`ME`] that it did not sign.
 #[derive(Default)]
 struct Credulous(BTreeMap<Slot, Vote>);
 
@@ -126,7 +128,7 @@ fn vote(mut bytes: &[u8]) {
     let mut core = Core::start((2, ME), &proposers, 250, Vec::new(), &mut signer, 0);
     let mut now = 0;
     while let Some(input) = next::<Input>(&mut bytes) {
-        // Only the engine's own timers run out.
+        // Only timers that the engine has set can fire.
         let input = if matches!(input, Input::Timeout(..)) {
             now += 1_000;
             core.take_timeout(now)

@@ -16,17 +16,17 @@ pub(crate) const ME: RandomId = RandomId(7);
 /// An event for the bootstrap.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum Step {
-    /// This many milliseconds pass.
+    /// Advances the clock by this many milliseconds.
     Tick(u16),
     /// A message from a node.
     Message(u8, Message),
     /// A node with this incarnation was found at an address.
     Connected(u8, u8),
-    /// The oldest record that is not durable yet becomes so.
+    /// The oldest pending record becomes durable.
     Saved,
 }
 
-/// The bootstrap of `node1`, which starts with these records.
+/// Creates the bootstrap state machine of `node1` from the given stored records.
 pub(crate) fn begin(records: &[NodeRecord]) -> Result<Bootstrap, Reason> {
     let mut config = Config::default();
     config.cluster.enabled = true;
@@ -44,13 +44,14 @@ fn addr(number: u8) -> String {
     format!("127.0.0.{}:7001", number % 4)
 }
 
-/// FORM-1: a member accepts another cluster only after a message can have said that the first can never be formed, and never one that it has rejected.
+/// Runs the steps in `bytes` and checks FORM-1. A node may accept a second cluster only after a message has indicated
+/// that the first can never form, and it never accepts a cluster that it has rejected.
 pub(crate) fn drive(bootstrap: &mut Bootstrap, mut bytes: &[u8]) {
     let mut now = 0;
     let mut unsaved: Vec<NodeRecord> = Vec::new();
     let mut accepted: Option<RandomId> = None;
     let mut rejected: BTreeSet<RandomId> = BTreeSet::new();
-    // From messages: clusters that a node will never accept, and whether any node belongs to a cluster.
+    // Track the clusters that a peer has rejected, and whether any peer already belongs to a cluster.
     let (mut given_up, mut formed_elsewhere) = (BTreeSet::new(), false);
     while let Some(step) = next::<Step>(&mut bytes) {
         let actions = match step {
@@ -109,7 +110,7 @@ pub(crate) fn proposal() -> InitialCluster {
     }
 }
 
-/// A bootstrap in which this node proposes the cluster.
+/// Returns the steps of a bootstrap in which this node proposes the cluster.
 pub(crate) fn steps() -> Vec<Step> {
     let hello = Message::Hello {
         facts: facts(1),
@@ -143,7 +144,7 @@ pub(crate) fn steps() -> Vec<Step> {
     ]
 }
 
-/// A bootstrap in which another node proposes the cluster.
+/// Returns the steps of a bootstrap in which another node proposes the cluster.
 pub(crate) fn proposal_steps() -> Vec<Step> {
     vec![
         Step::Tick(100),

@@ -1,5 +1,5 @@
-//! Any log of commands has the same outcomes, chain and seal on two replicas, however they batch, flush and collect garbage (DET-1, TL-1, SM-6);
-//! applied again, it changes nothing (ONCE-1).
+//! Fuzzes the state machine. Any log must produce the same outcomes, chain and seal on two replicas, regardless of
+//! batching, flushing and garbage collection (DET-1, TL-1, SM-6). Reapplying the log must change nothing (ONCE-1).
 
 use super::{next, stream};
 use bytes::Bytes;
@@ -23,25 +23,25 @@ const GROUP: mareedb_ipc::wire::GroupId = FIRST_DATA_GROUP;
 
 #[derive(Serialize, Deserialize)]
 pub(crate) enum Step {
-    /// A command this many milliseconds later.
+    /// Applies a command after this many milliseconds.
     Apply(u32, Command),
-    /// A command with any revision.
+    /// Applies a command at an arbitrary revision.
     At(u64, Command),
     Blank,
     Membership(Bytes),
-    /// The term grows by this.
+    /// Increases the term by this amount.
     Term(u8),
-    /// Only the first replica does these three.
+    /// Flushes the store. Like `Maintain` and `Reopen`, this affects only the first replica.
     Flush,
     Maintain,
     Reopen,
-    /// A read that both replicas answer at the end.
+    /// A read that runs on both replicas at the end.
     Read(Query),
-    /// A question that both chains answer at the end.
+    /// A chain query that runs on both replicas at the end.
     Ask(ChainQuery),
-    /// So many blank entries, which fill tiles of the chain.
+    /// Appends this many blank entries, to fill tiles of the chain.
     Blanks(u8),
-    /// An inquiry that both replicas answer at the end.
+    /// A local query that runs on both replicas at the end.
     Inquire(Question),
 }
 
@@ -53,14 +53,15 @@ pub(crate) fn open(dir: &Path) -> Store {
         proofs_bytes: 1 << 20,
         first_rules: Rules::default(),
     })
-    .expect("a store")
+    .expect("failed to open the store")
 }
 
 pub(crate) fn create(store: &Store) {
-    store.create_replica(GROUP, ReplicaId(1), KeyRange::whole()).expect("a replica");
+    store.create_replica(GROUP, ReplicaId(1), KeyRange::whole()).expect("failed to create the replica");
 }
 
-/// Few sessions, and mostly the current epoch: otherwise hardly any command would reach its transaction.
+/// Restricts a command to a few sessions and usually to the current epoch. Otherwise almost every command would be
+/// rejected before its transaction runs.
 pub(crate) fn make_likely(mut command: Command) -> Command {
     match &mut command {
         Command::OpenSession { session, .. } => session.0 %= 4,
@@ -70,7 +71,7 @@ pub(crate) fn make_likely(mut command: Command) -> Command {
                 *epoch = 1;
             }
         }
-        // A level that no node knows ends it.
+        // An unknown format level would make the node exit.
         Command::Raise { level } => *level %= LEVEL + 1,
         _ => {}
     }
@@ -81,12 +82,13 @@ pub(crate) fn read(store: &Store, query: Query) -> Result<ReadResponse, ReadErro
     store.read(&ReadRequest { group: GROUP, epoch: 0, min_index: 0, query })
 }
 
-/// Computes the seal that is due, and returns the last one. It finds no flaw in what was applied.
+/// Computes any pending seal and returns the latest one. Asserts that sealing finds no inconsistency in the applied
+/// state.
 fn seal(store: &Store) -> Option<Head> {
-    // Only a replica with peers goes into quarantine for a flaw.
-    let status = || store.chain_status(GROUP, Some(true)).expect("a replica");
+    // Mark the replica as having peers, because only then is it quarantined for an inconsistency.
+    let status = || store.chain_status(GROUP, Some(true)).expect("the replica should exist");
     status();
-    while store.compute_seals().expect("a disk") {}
+    while store.compute_seals().expect("failed to compute the seals") {}
     let standing = status().standing;
     assert_eq!(standing.quarantine, None);
     standing.seal
@@ -94,7 +96,7 @@ fn seal(store: &Store) -> Option<Head> {
 
 pub fn run(mut bytes: &[u8]) {
     let (first, second) = (tempfile::tempdir(), tempfile::tempdir());
-    let (first, second) = (first.expect("a directory"), second.expect("a directory"));
+    let (first, second) = (first.expect("failed to create a directory"), second.expect("failed to create a directory"));
     let mut one = open(first.path());
     create(&one);
     let mut log: Vec<LogEntry> = Vec::new();
@@ -115,7 +117,7 @@ pub fn run(mut bytes: &[u8]) {
                 let stamp = Stamp { revision: Revision::from_unix_ms(ms), elapsed_ms: later };
                 EntryBody::Normal(stamp.on(&command))
             }
-            // Without the highest revisions, which end a group.
+            // Avoid the highest revisions, because a group stops when its revisions are exhausted.
             Step::At(revision, command) => {
                 let command = encode_command(&make_likely(command));
                 EntryBody::Normal(Stamp::at(Revision(revision >> 1)).on(&command))
@@ -127,16 +129,16 @@ pub fn run(mut bytes: &[u8]) {
                 continue;
             }
             Step::Flush => {
-                one.flush(GROUP).expect("it is flushed");
+                one.flush(GROUP).expect("flush failed");
                 continue;
             }
             Step::Maintain => {
-                one.maintain().expect("it is maintained");
+                one.maintain().expect("maintenance failed");
                 continue;
             }
             Step::Reopen => {
-                one.flush(GROUP).expect("it is flushed");
-                // A restart forgets a seal that is not computed.
+                one.flush(GROUP).expect("flush failed");
+                // Compute any pending seal, which a restart would discard.
                 seal(&one);
                 let digest = one.digest(GROUP);
                 drop(one);
@@ -148,7 +150,7 @@ pub fn run(mut bytes: &[u8]) {
                 reads.push(query);
                 continue;
             }
-            // Each replica draws the name of its pin.
+            // The responses would differ, because each replica generates a random id for its pin.
             Step::Inquire(Question::BeginBackup) => continue,
             Step::Inquire(question) => {
                 inquiries.push(question);
@@ -165,21 +167,21 @@ pub fn run(mut bytes: &[u8]) {
                 .take(count.into())
                 .map(|index| LogEntry { position: LogPosition { term, index }, body: body.clone() }),
         );
-        outcomes.extend(one.apply(GROUP, &log[first..], 0).expect("it applies"));
+        outcomes.extend(one.apply(GROUP, &log[first..], 0).expect("apply failed"));
     }
     if log.is_empty() {
         return;
     }
     let other = open(second.path());
     create(&other);
-    let same = other.apply(GROUP, &log, 0).expect("it applies");
+    let same = other.apply(GROUP, &log, 0).expect("apply failed");
     assert_eq!(same, outcomes, "DET-1");
     let digest = one.digest(GROUP);
     assert_eq!(other.digest(GROUP), digest, "DET-1");
-    // Entries are applied again after a restart.
-    one.apply(GROUP, &log, 0).expect("it applies");
+    // Reapply the entries, as happens after a restart.
+    one.apply(GROUP, &log, 0).expect("apply failed");
     assert_eq!(one.digest(GROUP), digest, "ONCE-1");
-    one.maintain().expect("it is maintained");
+    one.maintain().expect("maintenance failed");
     assert_eq!(seal(&one), seal(&other), "TL-1");
     for query in questions {
         let (here, there) = (one.ask_chain(GROUP, query), other.ask_chain(GROUP, query));
@@ -246,7 +248,7 @@ pub(crate) fn txns() -> Vec<Txn> {
     ]
 }
 
-/// A restore, and then each other operation of level 3.
+/// Returns a restore, followed by every other operation of format level 3.
 fn ops_of_level_3() -> Vec<Op> {
     let (lease, ttl_ms) = (1, 100);
     let item = Item {
@@ -290,7 +292,7 @@ pub(crate) fn lead(rules: Rules) -> Command {
     Command::Lead { node: NodeId(1), cause: Cause::NoLeader, rules }
 }
 
-/// One of each kind, for a chain of more than a tile.
+/// Returns one query of each kind, for a chain that is longer than one tile.
 pub(crate) fn questions() -> [ChainQuery; 7] {
     [
         ChainQuery::Newest { min_index: 9 },
@@ -303,20 +305,20 @@ pub(crate) fn questions() -> [ChainQuery; 7] {
     ]
 }
 
-/// The level, a session, and each operation of that level.
+/// Returns commands that raise the format level to 3, open a session, and run each operation of that level.
 pub(crate) fn commands_of_level_3() -> impl Iterator<Item = Command> {
     let first = [Command::Raise { level: WATCH_LEVEL }, Command::OpenSession { session: RandomId(1), node: NodeId(1) }];
     let ops = ops_of_level_3().into_iter().zip(1..);
     first.into_iter().chain(ops.map(|(op, number)| write(number, None, op.into())))
 }
 
-/// Those commands, and then inquiries.
+/// Returns steps that apply [`commands_of_level_3`] and then run local queries.
 pub(crate) fn steps_of_level_3() -> Vec<Step> {
     let later = [0, 1].into_iter().chain(std::iter::repeat(200));
     let mut watched: Vec<Step> =
         later.zip(commands_of_level_3()).map(|(ms, command)| Step::Apply(ms, command)).collect();
     let changes = ChangesQuestion {
-        // The restore has moved the clock by a minute.
+        // The restore advanced the clock by a minute.
         after: Position::after(Revision::from_unix_ms(60_202)),
         until: Revision(u64::MAX),
         filter: Filter::all(),

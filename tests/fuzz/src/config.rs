@@ -1,4 +1,4 @@
-//! Any text as a configuration file is either a valid configuration or faults with a message.
+//! Fuzzes the configuration parser. Arbitrary text must yield a valid configuration or errors with a message.
 
 pub fn run(bytes: &[u8]) {
     let Ok(text) = std::str::from_utf8(bytes) else {
@@ -7,7 +7,7 @@ pub fn run(bytes: &[u8]) {
     match mareedb_config::parse(text, "maree-db.toml") {
         Err(faults) => assert!(!faults.to_string().is_empty()),
         Ok(config) => {
-            let json = serde_json::to_string(&config).expect("the daemons get it as JSON");
+            let json = serde_json::to_string(&config).expect("the configuration should serialise to JSON");
             assert_eq!(serde_json::from_str::<mareedb_config::Config>(&json).ok(), Some(config));
         }
     }

@@ -1,11 +1,13 @@
-//! A connection's bytes before gRPC: the correction of an `:authority` field with several addresses, and compressed messages.
+//! Fuzzes the layers below gRPC: the correction of an `:authority` field that has several addresses, and message
+//! decompression.
 
 use mareedb_gatewayd::server::authority::Authority;
 use mareedb_gatewayd::server::middleware::decompression::{Encoding, plain};
 
 const MAX: usize = 64 << 10;
 
-/// The first byte: 0 and 1, a compressed message; otherwise the field, in pieces of this size.
+/// Runs the target. If the first byte is 0 or 1, the rest is a compressed message. Otherwise that byte is the chunk
+/// size in which the rest is fed to the `:authority` correction.
 pub fn run(bytes: &[u8]) {
     let Some((which, bytes)) = bytes.split_first() else {
         return;
@@ -24,8 +26,8 @@ pub fn run(bytes: &[u8]) {
             for part in parts.chunks_mut(usize::from(*piece)) {
                 authority.correct(part);
             }
-            assert_eq!(whole, parts, "it depends on the pieces");
-            // Another correction changes nothing.
+            assert_eq!(whole, parts, "the result should not depend on the chunk size");
+            // The correction is idempotent.
             let again = whole.clone();
             Authority::default().correct(&mut whole);
             assert_eq!(whole, again);
@@ -34,7 +36,7 @@ pub fn run(bytes: &[u8]) {
 }
 
 pub fn seeds() -> Vec<Vec<u8>> {
-    // "one bell", compressed.
+    // Both payloads decompress to "one bell".
     let gzip = b"\x1f\x8b\x08\0\0\0\0\0\x02\x03\xcb\xcfKUHJ\xcd\xc9\x01\0\xb0\xd4\xe7|\x08\0\0\0";
     let deflate = b"x\x9c\xcb\xcfKUHJ\xcd\xc9\x01\0\r{\x03\x02";
     let field = b"\x40\x0a:authority\x0fa:7001,b:7001,c\x83\x86";

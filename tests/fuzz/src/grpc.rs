@@ -1,4 +1,5 @@
-//! Any bytes as a gRPC message are a message, which survives encoding, or an error; the gateway checks the request without a panic.
+//! Fuzzes gRPC requests. Arbitrary bytes must yield a message that round-trips or an error, and the gateway must
+//! validate the request without panicking.
 
 use mareedb_api::{ApiError, v1};
 use mareedb_config::Config;
@@ -14,7 +15,7 @@ use mareedb_ipc::{Lane, Outbox, Role};
 use prost::Message;
 use std::sync::{Arc, OnceLock};
 
-/// A gateway without a view of the cluster, with limits that inputs can exceed.
+/// Returns a gateway that has no cluster view, and limits that are low enough for inputs to exceed.
 fn kv() -> &'static (Arc<KvService>, tokio::runtime::Runtime) {
     static KV: OnceLock<(Arc<KvService>, tokio::runtime::Runtime)> = OnceLock::new();
     KV.get_or_init(|| {
@@ -32,25 +33,25 @@ fn kv() -> &'static (Arc<KvService>, tokio::runtime::Runtime) {
         config.limits.txn_operations_max = 8;
         let router =
             Router::new(Calls::new(client, vec![reader]), Peers::new(RandomId(1), peer, bulk), Sessions::new(), config);
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build().expect("a runtime");
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build().expect("failed to build the runtime");
         (KvService::new(router), runtime)
     })
 }
 
-/// Sends a request to the gateway's key-value service, which has no group for it.
+/// Sends a request to the gateway's key-value service, which has no group to route it to.
 pub(crate) fn run_request(send: impl AsyncFnOnce(&KvService) -> Result<(), ApiError>) {
     let (kv, runtime) = kv();
     runtime.block_on(async {
         let answer = send(kv.as_ref());
         tokio::pin!(answer);
         if let std::task::Poll::Ready(answer) = futures::poll!(answer.as_mut()) {
-            let error = answer.expect_err("there is no group");
+            let error = answer.expect_err("a request cannot succeed without a group");
             assert!(!error.to_string().is_empty());
         }
     });
 }
 
-/// Decodes a message, and checks that it survives encoding.
+/// Decodes a message and checks that it round-trips.
 fn decoded<M: Message + Default + PartialEq>(bytes: &[u8]) -> Option<M> {
     let message = M::decode(bytes).ok()?;
     let again = M::decode(&message.encode_to_vec()[..]);
@@ -58,7 +59,7 @@ fn decoded<M: Message + Default + PartialEq>(bytes: &[u8]) -> Option<M> {
     Some(message)
 }
 
-/// The first byte selects the type of the message.
+/// Runs the target. The first byte selects the message type.
 pub fn run(bytes: &[u8]) {
     let Some((which, bytes)) = bytes.split_first() else {
         return;

@@ -1,4 +1,5 @@
-//! Any bytes as the file of an import are keys, which an export in either format brings back, or an error with its line.
+//! Fuzzes the import parser. Arbitrary bytes must yield keys that round-trip through both export formats, or an error
+//! with a line number.
 
 #[path = "../../../cli/src/transfer/file/mod.rs"]
 mod file;
@@ -16,13 +17,13 @@ pub fn run(bytes: &[u8]) {
         assert!(line > 0 && !why.is_empty());
         Vec::new()
     });
-    // Any bytes are a value, too.
+    // Also round-trip the raw input as a value.
     all.push(("k".into(), Bytes::copy_from_slice(bytes)));
     let (mut json, mut csv) = (Vec::new(), file::csv::HEAD.as_bytes().to_vec());
     for (key, value) in all.clone() {
         let item = v1::Item { key, value, ..v1::Item::default() };
-        file::json::write(&mut json, &item).expect("any item");
-        file::csv::write(&mut csv, &item).expect("any item");
+        file::json::write(&mut json, &item).expect("failed to export the item as JSON");
+        file::csv::write(&mut csv, &item).expect("failed to export the item as CSV");
     }
     assert_eq!(pairs(&json).as_ref(), Ok(&all));
     assert_eq!(pairs(&csv), Ok(all));

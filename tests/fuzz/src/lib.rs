@@ -1,6 +1,7 @@
-//! The body and the seeds of each fuzz target. Nothing needs the fuzzer: a test includes it as a module.
+//! The body and the seeds of each fuzz target. This code does not depend on the fuzzer, so a test can include it as a
+//! module.
 //!
-//! Where a checksum guards a decoder, the target adds the right one to the input.
+//! If a checksum protects a decoder, the target adds a valid checksum to the input.
 
 pub mod backup;
 pub mod bft;
@@ -29,11 +30,11 @@ use std::path::PathBuf;
 
 /// A fuzz target.
 pub struct Target {
-    /// Its name, which is also its directory in `tests/fuzz/corpus`.
+    /// The target's name, which is also its directory in `tests/fuzz/corpus`.
     pub name: &'static str,
-    /// Runs it with any bytes; panics if a rule is broken.
+    /// Runs the target on arbitrary bytes. Panics if an invariant is violated.
     pub run: fn(&[u8]),
-    /// Valid inputs, made with the project's encoders, to start from.
+    /// Returns the initial corpus: valid inputs built with the project's encoders.
     pub seeds: fn() -> Vec<Vec<u8>>,
 }
 
@@ -46,20 +47,20 @@ macro_rules! targets {
 targets! {
 backup bft command config connection grpc import licence log_segments log_unit peer_frame peer_stream records rest ring security snapshot trust unary wire }
 
-/// Called at the start of a target: with `MAREE_SEEDS=DIR` it writes its seeds there and exits.
+/// Initialises a target. If `MAREE_SEEDS=DIR` is set, writes the target's seeds to that directory and exits.
 pub fn start(name: &str) {
     let Some(dir) = std::env::var_os("MAREE_SEEDS").map(PathBuf::from) else {
         return;
     };
     for target in TARGETS.iter().filter(|target| target.name == name) {
         for (number, seed) in (target.seeds)().into_iter().enumerate() {
-            std::fs::write(dir.join(format!("seed-{number:02}")), seed).expect("a seed");
+            std::fs::write(dir.join(format!("seed-{number:02}")), seed).expect("failed to write a seed");
         }
     }
     std::process::exit(0);
 }
 
-/// Decodes the next value of a sequence of postcard values; `None`: there is none.
+/// Decodes the next value in a postcard stream. Returns `None` if no further value can be decoded.
 pub(crate) fn next<T: DeserializeOwned>(bytes: &mut &[u8]) -> Option<T> {
     let (value, rest) = postcard::take_from_bytes(bytes).ok()?;
     *bytes = rest;

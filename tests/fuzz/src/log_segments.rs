@@ -1,5 +1,5 @@
-//! Writes, recycles, reopens and damages a log, also with forged batches that have right checksums. It is read back, twice the same, or reported as
-//! damaged.
+//! Fuzzes log recovery by writing, recycling, reopening and corrupting a log, including with forged batches that have
+//! valid checksums. The log must either be reported as damaged or have the same content in two successive recoveries.
 
 use super::{log_unit, next, stream};
 use bytes::Bytes;
@@ -14,25 +14,26 @@ const SEGMENT_BYTES: u64 = 64 << 10;
 
 #[derive(Serialize, Deserialize)]
 enum Step {
-    /// An operation, as one batch.
+    /// Writes an operation as one batch.
     Change(Change),
-    /// The next entries: their number, and the size of each.
+    /// Appends entries, given their count and the size of each.
     Entries(u8, u16),
-    /// Records, as one batch.
+    /// Writes records as one batch.
     Take(Vec<Record>),
-    /// A mark of what is durable.
+    /// Writes a mark that records the durable position.
     Close,
-    /// Segments that are not needed are used again, and entries that prevent it are moved.
+    /// Recycles unneeded segments, and relocates the entries that prevent recycling.
     Recycle,
-    /// The log is opened again.
+    /// Reopens the log.
     Reopen,
-    /// Bytes change: of a segment, at an offset.
+    /// Overwrites bytes, given the segment and the offset.
     Bytes(u8, u16, Vec<u8>),
-    /// A batch with a right checksum: in a segment, at a block, with its LSN and durable mark relative to the newest LSN.
+    /// Forges a batch with a valid checksum, given the segment, the block, and the LSN and durable mark relative to the
+    /// newest LSN.
     Forge(u8, u8, i8, i8, Vec<Record>),
-    /// A batch with a right checksum, any LSN and any durable mark.
+    /// Forges a batch with a valid checksum, an arbitrary LSN and an arbitrary durable mark.
     Far(u8, u8, u64, u64, Vec<Record>),
-    /// A block is copied to another place: from segment and block, to segment and block.
+    /// Copies a block, given the source segment and block and the destination segment and block.
     Copy(u8, u8, u8, u8),
 }
 
@@ -40,7 +41,7 @@ fn options() -> LogOptions {
     LogOptions { segment_bytes: SEGMENT_BYTES, cache_bytes_max: 4 << 10, writer: 1, acknowledged: 0 }
 }
 
-/// The checkpoint and the entries' positions of a log, to compare them.
+/// Encodes a log's checkpoint and entry positions for comparison.
 fn content(log: &Log) -> Vec<u8> {
     let index = &log.index;
     let positions: Vec<_> = index
@@ -62,7 +63,7 @@ struct Run {
 
 impl Run {
     fn write(&mut self, write: &Write) {
-        self.disk.write(write.location.segment, write.location.offset, &write.bytes).expect("a write");
+        self.disk.write(write.location.segment, write.location.offset, &write.bytes).expect("disk write failed");
         if let Some(log) = &mut self.log {
             log.written(write.lsn);
         }
@@ -70,11 +71,11 @@ impl Run {
 
     fn file(&mut self, work: Option<FileWork>) {
         if let Some(work) = work {
-            work.run(&mut self.disk).expect("space");
+            work.run(&mut self.disk).expect("file operation failed");
         }
     }
 
-    /// Begins a new segment if the current one lacks this space; `None`: no segment has it.
+    /// Starts a new segment if `bytes` do not fit in the current one. Returns `None` if they do not fit in any segment.
     fn ensure_space(&mut self, bytes: usize) -> Option<()> {
         if self.log.as_ref()?.fits(bytes) {
             return Some(());
@@ -95,7 +96,7 @@ impl Run {
         self.ensure_space(mareedb_ipc::wire::encode(&records).len())?;
         match self.log.as_mut()?.take(records) {
             Ok(write) => self.write(&write),
-            // The records break a rule of the caller's: storaged would end.
+            // The records violate the caller's contract, so storaged would exit.
             Err(_) => self.log = None,
         }
         Some(())
@@ -142,7 +143,7 @@ impl Run {
     }
 
     fn place(&self, segment: u8) -> Option<u64> {
-        let segments = self.disk.segments().expect("segments");
+        let segments = self.disk.segments().expect("failed to list the segments");
         let number = usize::from(segment).checked_rem(segments.len())?;
         Some(segments[number])
     }
@@ -151,7 +152,7 @@ impl Run {
         if let Some(segment) = self.place(segment)
             && offset + bytes.len() as u64 <= SEGMENT_BYTES
         {
-            self.disk.write(segment, offset, bytes).expect("a write");
+            self.disk.write(segment, offset, bytes).expect("disk write failed");
         }
     }
 
@@ -160,7 +161,7 @@ impl Run {
             return;
         };
         let batch =
-            LogBatch { segment: number, lsn, durable, writer: 1, key: self.disk.key().expect("a key"), records };
+            LogBatch { segment: number, lsn, durable, writer: 1, key: self.disk.key().expect("failed to read the key"), records };
         let blocks = SEGMENT_BYTES / BLOCK as u64;
         let offset = u64::from(block) % blocks * BLOCK as u64;
         self.overwrite(segment, offset, &batch.encode());
@@ -173,7 +174,7 @@ impl Run {
         };
         let first = content(&log);
         drop(log);
-        let log = Log::open(&mut self.disk, options(), &|| ()).expect("what was read is whole");
+        let log = Log::open(&mut self.disk, options(), &|| ()).expect("a recovered log should open again");
         assert_eq!(content(&log), first);
         self.log = Some(log);
     }
@@ -205,7 +206,7 @@ impl Run {
                 let blocks = SEGMENT_BYTES / BLOCK as u64;
                 let offset = |block: u8| u64::from(block) % blocks * BLOCK as u64;
                 if let Some(source) = self.place(from) {
-                    let block = self.disk.read_at(source, offset(at), BLOCK).expect("bytes");
+                    let block = self.disk.read_at(source, offset(at), BLOCK).expect("disk read failed");
                     self.overwrite(to, offset(onto), &block);
                 }
             }
@@ -220,8 +221,8 @@ pub fn run(mut bytes: &[u8]) {
         let Some(step) = next::<Step>(&mut bytes) else {
             break;
         };
-        // The simulated disk is in memory.
-        if run.disk.segments().expect("segments").len() > 40 {
+        // Bound the memory that the simulated disk uses.
+        if run.disk.segments().expect("failed to list the segments").len() > 40 {
             break;
         }
         run.step(step);
@@ -262,9 +263,9 @@ pub fn seeds() -> Vec<Vec<u8>> {
         many(vec![Step::Far(0, 9, u64::MAX, 0, vec![Record::Mark]), Step::Reopen]),
         many(vec![Step::Copy(0, 0, 1, 3), Step::Copy(1, 0, 0, 0), Step::Reopen]),
         stream(&[create(), Step::Take(forged()), Step::Reopen]),
-        // An installed snapshot below what was purged.
+        // An installed snapshot below the purged index.
         many(vec![purge(60), Step::Take(log_unit::records().split_off(10)), Step::Entries(3, 1), Step::Reopen]),
-        // Indexes at the end of their range.
+        // Indexes at or near `u64::MAX`.
         stream(&[create(), Step::Take(checkpoint(None, Some(last))), Step::Entries(1, 1)]),
         stream(&[create(), Step::Take(checkpoint(Some(last), None)), Step::Entries(1, 1)]),
         stream(&[create(), Step::Change(truncate), Step::Entries(1, 1)]),

@@ -1,4 +1,5 @@
-//! Any bytes as a block of the log are a batch, one of a later version, or nothing.
+//! Fuzzes the log batch decoder. An arbitrary block must decode as a batch, a batch of a later format version, or no
+//! batch.
 
 use bytes::Bytes;
 use mareedb_ipc::wire::lasting::log::{EntryBody, KeyRange, LogEntry, NodeRecord};
@@ -7,7 +8,7 @@ use mareedb_storaged::log::batch::{Change, Checkpoint, Found, GroupMark, LogBatc
 
 const KEY: u64 = 7;
 
-/// A batch with this payload and the right checksum.
+/// Encodes a batch with the given payload and a valid checksum.
 fn sealed(words: [u64; 4], version: u32, payload: &[u8]) -> Vec<u8> {
     let mut out = b"MAREEUNT".to_vec();
     for word in words {
@@ -25,7 +26,8 @@ fn sealed(words: [u64; 4], version: u32, payload: &[u8]) -> Vec<u8> {
     out
 }
 
-/// The first byte says what the others are: 0, a block; 1, the payload of a batch; 2, that of a later version.
+/// Runs the target. The first byte selects how the rest is interpreted: as a raw block (0), a batch payload (1), or a
+/// payload of a later format version (2).
 pub fn run(bytes: &[u8]) {
     let Some((kind, bytes)) = bytes.split_first() else {
         return;
@@ -42,7 +44,7 @@ pub fn run(bytes: &[u8]) {
             assert_eq!(LogBatch::decode(&encoded, KEY), Found::Batch(batch, len));
         }
         Found::Foreign { .. } => {}
-        // A batch with a right checksum is never ignored (LOG-3).
+        // A batch with a valid checksum is never ignored (LOG-3).
         Found::Nothing => assert_eq!(kind % 3, 0),
     }
 }

@@ -1,4 +1,5 @@
-//! Frames from another node's consensusd: any bytes are a frame or an error, and a bootstrap copes with any messages.
+//! Fuzzes frames from another node's consensusd. Arbitrary bytes must yield a frame or an error, and bootstrap must
+//! tolerate arbitrary messages.
 
 use super::bootstrap::{self, Step};
 use super::{stream, wire};
@@ -16,7 +17,8 @@ use mareedb_ipc::wire::lasting::tamperlock::{Healing, SignedHead};
 use mareedb_ipc::wire::{GroupId, LogPosition, NodeId, RandomId, ReplicaId, Vote, decode, encode};
 use std::collections::BTreeMap;
 
-/// The first byte says what the others are: a frame, a bootstrap message, or steps of a bootstrap.
+/// Runs the target. The first byte selects how the rest is interpreted: as a frame, a bootstrap message, or bootstrap
+/// steps.
 pub fn run(bytes: &[u8]) {
     let Some((which, bytes)) = bytes.split_first() else {
         return;
@@ -25,7 +27,7 @@ pub fn run(bytes: &[u8]) {
         0 => {
             if let Ok(frame) = decode::<Frame>(bytes) {
                 let again = encode(&frame);
-                let twice = decode::<Frame>(&again).expect("it was decoded");
+                let twice = decode::<Frame>(&again).expect("a re-encoded frame should decode");
                 assert_eq!(encode(&twice), again);
                 let _ = format!("{frame:?}");
                 if let Frame::Leads(leads) = &frame
@@ -51,7 +53,7 @@ pub fn run(bytes: &[u8]) {
             }
         }
         _ => {
-            let mut bootstrap = bootstrap::begin(&[]).expect("a first start");
+            let mut bootstrap = bootstrap::begin(&[]).expect("bootstrap should start without records");
             bootstrap::drive(&mut bootstrap, bytes);
         }
     }

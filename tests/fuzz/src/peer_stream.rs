@@ -1,6 +1,7 @@
-//! Any bytes as a stream between gateways, in any pieces, are frames or an error.
+//! Fuzzes the stream between gateways. Arbitrary bytes, in chunks of any size, must yield frames or an error.
 //!
-//! Input: the size of the pieces, then parts: a kind and bytes, which make a frame with the right length, or from kind 0x80 on raw bytes.
+//! The input is the chunk size followed by (kind, bytes) pairs. A kind below 0x80 produces a frame with a valid length.
+//! For other kinds, the bytes are inserted unframed.
 
 use super::{next, stream, wire};
 use bytes::{Bytes, BytesMut};
@@ -32,8 +33,8 @@ pub fn run(mut bytes: &[u8]) {
             match codec.decode(&mut arrived) {
                 Ok(Some(frame)) => {
                     let mut out = BytesMut::new();
-                    codec.encode(frame.clone(), &mut out).expect("it was decoded");
-                    assert_eq!(codec.decode(&mut out).expect("it is one"), Some(frame));
+                    codec.encode(frame.clone(), &mut out).expect("a decoded frame should encode");
+                    assert_eq!(codec.decode(&mut out).expect("a re-encoded frame should decode"), Some(frame));
                     assert!(out.is_empty());
                 }
                 Ok(None) => break,
@@ -72,7 +73,7 @@ pub fn seeds() -> Vec<Vec<u8>> {
     ];
     let parts = frames.map(|frame| {
         let mut out = BytesMut::new();
-        Codec::default().encode(frame, &mut out).expect("a frame");
+        Codec::default().encode(frame, &mut out).expect("failed to encode the frame");
         (out[4], out[5..].to_vec())
     });
     let of = |piece: u8, parts: &[(u8, Vec<u8>)]| [vec![piece], stream(parts)].concat();

@@ -1,5 +1,5 @@
-//! Small files and records on disk, such as identity, manifests and a log's key: any bytes are valid or an error, and a bootstrap that starts from them
-//! copes with any messages.
+//! Fuzzes small on-disk files and records, such as the identity, manifests and the log key. Arbitrary bytes must yield
+//! a valid value or an error, and a bootstrap that starts from them must tolerate arbitrary messages.
 
 use super::{bootstrap, next, stream, wire};
 use bytes::Bytes;
@@ -14,30 +14,32 @@ use serde::{Deserialize, Serialize};
 use std::io::ErrorKind;
 use std::path::Path;
 
-/// The content of the disk.
+/// The on-disk data under test.
 #[derive(Serialize, Deserialize)]
 enum Disk {
-    /// Valid records; steps of a bootstrap follow.
+    /// Well-formed node records. Bootstrap steps follow in the input.
     Bootstrap { identity: Option<Identity>, accepted: Option<InitialCluster> },
-    /// Records with any bytes; steps of a bootstrap follow.
+    /// Node records with arbitrary bytes. Bootstrap steps follow in the input.
     Bytes { identity: Option<Bytes>, accepted: Option<Bytes> },
-    /// A manifest with a right checksum, beside a replica's tree.
+    /// A manifest with a valid checksum, next to a replica's tree.
     Manifest { version: u8, replicas: Vec<(GroupId, ReplicaId, KeyRange, u64)>, next_tree: u64, more: Vec<u8> },
-    /// A manifest with any bytes.
+    /// A manifest with arbitrary bytes.
     Raw(Vec<u8>),
-    /// The file that names a tree's list of files, with flipped bits (offset, bits), without its last bytes, and with more at the end.
+    /// A tree's `current` file, which points to its file list. `flips` has (offset, bit mask) pairs to apply. Then
+    /// `trim` bytes are removed from the end, and `suffix` is appended.
     Current { flips: Vec<(u8, u8)>, without: u8, more: Vec<u8> },
-    /// That file with any bytes.
+    /// A `current` file with arbitrary bytes.
     RawCurrent(Vec<u8>),
-    /// A log's key with a right checksum, and more at the end.
+    /// A log key file with a valid checksum, followed by `suffix`.
     Key { key: u64, more: Vec<u8> },
-    /// A log's key with any bytes.
+    /// A log key file with arbitrary bytes.
     RawKey(Vec<u8>),
     /// Keys and values of the meta group.
     Rows(Vec<(Bytes, Bytes)>),
-    /// A file of large values whose index has a right checksum: versions with offsets and lengths, and more at the end.
+    /// A value file whose index has a valid checksum. The index lists versions with their offsets and lengths, followed
+    /// by `suffix`.
     Values { index: Vec<(Bytes, u64, u32)>, more: Vec<u8> },
-    /// Such a file with any bytes.
+    /// A value file with arbitrary bytes.
     RawValues(Vec<u8>),
 }
 
@@ -66,57 +68,59 @@ fn open(dir: &Path) -> Option<Store> {
     try_open(dir).ok()
 }
 
-/// Creates a store with one replica, whose tree is the first one.
+/// Creates a store with one replica, which uses `tree-0`.
 fn make_tree(dir: &Path) {
-    open(dir).expect("a store").create_replica(FIRST_DATA_GROUP, ReplicaId(1), KeyRange::whole()).expect("a replica");
+    open(dir).expect("failed to open the store").create_replica(FIRST_DATA_GROUP, ReplicaId(1), KeyRange::whole()).expect("failed to create the replica");
 }
 
 fn check_manifest(manifest: &[u8], tree: bool) {
-    let dir = tempfile::tempdir().expect("a directory");
+    let dir = tempfile::tempdir().expect("failed to create a directory");
     if tree {
         make_tree(dir.path());
     }
-    std::fs::write(dir.path().join("manifest"), manifest).expect("a file");
+    std::fs::write(dir.path().join("manifest"), manifest).expect("failed to write the manifest");
     if let Some(store) = open(dir.path()) {
         let group = GroupId(2);
         let made = store.create_replica(group, ReplicaId(1), KeyRange::whole());
         let _ = (store.replicas(), store.flush(FIRST_DATA_GROUP));
         drop(store);
-        let again = open(dir.path()).expect("what was opened can be opened");
+        let again = open(dir.path()).expect("a store that opened once should open again");
         assert!(made.is_err() || again.applied(group).is_some());
     }
 }
 
-/// Opens a store after `change` was applied to the file that names its tree's list of files: it is damaged unless nothing has changed.
+/// Applies `change` to a tree's `current` file and opens the store. The store must report damage if and only if the
+/// file has changed.
 fn check_current(change: impl FnOnce(Vec<u8>) -> Vec<u8>) {
-    let dir = tempfile::tempdir().expect("a directory");
+    let dir = tempfile::tempdir().expect("failed to create a directory");
     make_tree(dir.path());
     let path = dir.path().join("tree-0").join("current");
-    let written = std::fs::read(&path).expect("a file");
+    let written = std::fs::read(&path).expect("failed to read the file");
     let file = change(written.clone());
-    std::fs::write(&path, &file).expect("a file");
+    std::fs::write(&path, &file).expect("failed to write the file");
     match try_open(dir.path()) {
         Ok(_) => assert_eq!(file, written),
         Err(StoreError::Damaged(_)) => assert_ne!(file, written),
-        Err(error) => panic!("no damage: {error}"),
+        Err(error) => panic!("expected StoreError::Damaged, got: {error}"),
     }
 }
 
-/// Lets a store look for versions that use a file of values: no tree refers to it.
+/// Runs store maintenance on a value file that no tree references. The file must be either deleted or reported as
+/// damaged.
 fn check_values(file: &[u8]) {
-    let dir = tempfile::tempdir().expect("a directory");
+    let dir = tempfile::tempdir().expect("failed to create a directory");
     make_tree(dir.path());
     let values = dir.path().join("tree-0").join("values");
-    std::fs::create_dir(&values).expect("a directory");
-    std::fs::write(values.join("7"), file).expect("a file");
-    let store = open(dir.path()).expect("a store");
+    std::fs::create_dir(&values).expect("failed to create a directory");
+    std::fs::write(values.join("7"), file).expect("failed to write the value file");
+    let store = open(dir.path()).expect("failed to open the store");
     match store.maintain() {
         Ok(_) => {
-            store.flush(FIRST_DATA_GROUP).expect("a disk");
+            store.flush(FIRST_DATA_GROUP).expect("flush failed");
             assert!(!values.join("7").exists());
         }
         Err(StoreError::Damaged(_)) => assert!(values.join("7").exists()),
-        Err(error) => panic!("no damage: {error}"),
+        Err(error) => panic!("expected StoreError::Damaged, got: {error}"),
     }
 }
 
@@ -136,10 +140,10 @@ fn key_file(key: u64) -> Vec<u8> {
 }
 
 fn check_key(file: &[u8]) {
-    let dir = tempfile::tempdir().expect("a directory");
-    let mut disk = StdDisk::open(dir.path()).expect("a directory");
-    std::fs::write(dir.path().join("key"), file).expect("a file");
-    let whole = |key: &[u8]| key_file(u64::from_le_bytes(key.try_into().expect("eight bytes")));
+    let dir = tempfile::tempdir().expect("failed to create a directory");
+    let mut disk = StdDisk::open(dir.path()).expect("failed to open the log directory");
+    std::fs::write(dir.path().join("key"), file).expect("failed to write the key file");
+    let whole = |key: &[u8]| key_file(u64::from_le_bytes(key.try_into().expect("the key has eight bytes")));
     let written = file.get(8..16).is_some_and(|key| whole(key) == file);
     match disk.key() {
         Ok(key) => assert_eq!(file, key_file(key)),
@@ -263,7 +267,7 @@ pub fn seeds() -> Vec<Vec<u8>> {
             more: Vec::new(),
         }));
     }
-    // Version 2 has a standing for each replica. The tree of the second one is missing.
+    // Version 2 stores an integrity status for each replica. The second replica's tree is missing.
     for (replicas, standings) in [(1, 1), (2, 2), (2, 1)] {
         seeds.push(encode(&Disk::Manifest {
             version: 2,
@@ -273,7 +277,7 @@ pub fn seeds() -> Vec<Vec<u8>> {
         }));
     }
     seeds.push(encode(&Disk::Raw(b"MAREEMAN\x01\0\0\0".to_vec())));
-    // The file has the list's number, its checksum, and the kind of checksum: 8, 16 and 1 bytes.
+    // A `current` file contains the file list's number (8 bytes), its checksum (16) and the checksum type (1).
     for (flips, without, more) in [
         (vec![], 0, vec![]),
         (vec![(0, 1)], 0, vec![]),

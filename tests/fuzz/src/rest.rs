@@ -1,4 +1,5 @@
-//! Any bytes as a query string, a page token or a transaction's body are a request or an error with a code.
+//! Fuzzes REST parsing. An arbitrary query string, page token or transaction body must yield a request or an error with
+//! a code.
 
 use super::grpc;
 use mareedb_api::rest::{Encoding, TxnBody, decode_key, encode_key};
@@ -7,7 +8,7 @@ use mareedb_gatewayd::auth::Who;
 use mareedb_gatewayd::rest::query::Params;
 use mareedb_gatewayd::rest::token;
 
-/// The input is a query string, and after the first newline a body.
+/// Runs the target. The input is a query string, optionally followed by a newline and a body.
 pub fn run(bytes: &[u8]) {
     let split = bytes.iter().position(|byte| *byte == b'\n');
     let (query, body) = match split {
@@ -33,16 +34,16 @@ pub fn run(bytes: &[u8]) {
             assert_eq!(token::write(revision, &next), query);
         }
     }
-    // Tokens are made here, since no input has the right checksum by chance.
+    // Build a token explicitly, because random input would not have a valid checksum.
     if let Some((revision, next)) = body.split_first_chunk::<8>()
         && !next.is_empty()
     {
         let revision = u64::from_le_bytes(*revision);
-        let read = token::read(&token::write(revision, next)).expect("a token");
+        let read = token::read(&token::write(revision, next)).expect("an encoded token should decode");
         assert_eq!((read.0, &read.1[..]), (revision, next));
     }
     if let Ok(txn) = serde_json::from_slice::<TxnBody>(body) {
-        let json = serde_json::to_string(&txn).expect("it was decoded");
+        let json = serde_json::to_string(&txn).expect("a decoded transaction should encode");
         assert_eq!(serde_json::from_str::<TxnBody>(&json).ok(), Some(txn.clone()));
         for encoding in [Encoding::Base64, Encoding::Utf8] {
             if let Ok(request) = txn.to_proto(encoding) {

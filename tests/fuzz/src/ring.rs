@@ -1,5 +1,5 @@
-//! Shared memory with any content: a ring returns valid records or that it is corrupt, a manifest is one or an error, a status board returns the newest
-//! valid record or nothing.
+//! Fuzzes shared memory with arbitrary content. A ring must return valid records or report corruption. A manifest must
+//! parse or return an error. A status page must return the newest valid record or nothing.
 
 use mareedb_ipc::CELL_BYTES_MAX;
 use mareedb_ipc::testing::{parse_inheritance, read_from_slots, receive_from_image};
@@ -11,24 +11,24 @@ const CAPACITY: usize = 4096;
 
 #[derive(Serialize, Deserialize)]
 enum Input {
-    /// Records with their checksums, from a head on; the byte after each says what is wrong with it.
+    /// A head position and checksummed records. The byte after each payload selects how the record is corrupted.
     Records(u64, Vec<(Vec<u8>, u8)>),
-    /// A ring with any tail, head and data.
+    /// A ring with arbitrary tail, head and data.
     Words(u64, u64, Vec<u8>),
-    /// A manifest as bytes, which daemons get in hexadecimal digits.
+    /// The bytes of a manifest, which daemons receive hex-encoded.
     Manifest(Vec<u8>),
-    /// A manifest as any text.
+    /// A manifest as arbitrary text.
     Text(String),
-    /// The two slots of a cell of a status board with their checksums: sequence, payload, what is wrong with it.
+    /// The two checksummed slots of a status page cell, each as (sequence number, payload, kind of corruption).
     Cell([(u64, Vec<u8>, u8); 2]),
-    /// The two slots of a cell with any sequences and bytes.
+    /// The two slots of a cell, with arbitrary sequence numbers and bytes.
     Slots([(u64, Vec<u8>); 2]),
 }
 
-/// Writes at a ring's position.
+/// Writes `bytes` to a ring image at `position`, wrapping around at the end.
 fn put(image: &mut [u8], position: u64, bytes: &[u8]) {
     for (at, byte) in (position..).zip(bytes) {
-        let place = usize::try_from(at % CAPACITY as u64).expect("within the ring");
+        let place = usize::try_from(at % CAPACITY as u64).expect("a ring offset fits in usize");
         image[place] = *byte;
     }
 }
@@ -50,8 +50,8 @@ fn records(head: u64, records: &[(Vec<u8>, u8)]) {
         }
         let mut covered = position.to_le_bytes().to_vec();
         covered.extend_from_slice(&len.to_le_bytes());
-        // As `ring::checksum` does it: the sum begins with the position and the length.
-        #[allow(clippy::cast_possible_truncation, reason = "both halves are meant")]
+        // Seed the checksum with the position and the length, as `ring::checksum` does.
+        #[allow(clippy::cast_possible_truncation, reason = "both halves of the position are folded in")]
         let folded = (position >> 3) as u32 ^ (position >> 35) as u32;
         let crc = crc32c::crc32c_append(folded ^ len.rotate_left(16) ^ 0x4D41_5245, payload);
         if *fault == 4 && !bytes.is_empty() {
@@ -67,7 +67,7 @@ fn records(head: u64, records: &[(Vec<u8>, u8)]) {
     whole &= tail.wrapping_sub(head) <= CAPACITY as u64;
     let received = receive_from_image(tail, head, &image);
     if whole {
-        let received = received.expect("the ring is whole");
+        let received = received.expect("an intact ring should be readable");
         assert_eq!(received.len(), records.len());
         for (got, (put, _)) in received.iter().zip(records) {
             assert_eq!(got[..], put[..]);
@@ -94,7 +94,7 @@ fn cell(slots: &[(u64, Vec<u8>, u8); 2]) {
     let newest = newest.into_iter().find(whole);
     let expected = newest.and_then(|(_, payload, _)| decode::<String>(payload).ok());
     let shown = read_from_slots([(slots[0].0, &images[0]), (slots[1].0, &images[1])]);
-    // A daemon never writes the same sequence to both slots.
+    // A daemon never writes the same sequence number to both slots.
     if slots[0].0 != slots[1].0 {
         assert_eq!(shown, expected);
     }
@@ -105,7 +105,7 @@ pub fn run(bytes: &[u8]) {
         Ok(Input::Records(head, list)) => records(head, &list),
         Ok(Input::Words(tail, head, data)) => {
             let _ = receive_from_image(tail, head, &data);
-            // Again with a tail that is close to the head.
+            // Also try a tail that is close to the head.
             let _ = receive_from_image(head.wrapping_add(tail % 5000), head, &data);
         }
         Ok(Input::Manifest(bytes)) => {

@@ -1,4 +1,4 @@
-//! Files of certificates and credentials, the header `authorization`, and the policy with its changes.
+//! Fuzzes certificate and credential files, the `authorization` header, the policy and policy changes.
 
 use mareedb_api::v1;
 use mareedb_client::Credentials;
@@ -7,7 +7,7 @@ use mareedb_tls::{Certificate, Identity, NodeTls, PemFile};
 use prost::Message;
 use std::path::Path;
 
-/// Makes the changes that are its lines, as far as they are allowed.
+/// Applies each line of `text` as a policy change, skipping those that are rejected.
 fn changes(text: &[u8]) {
     let mut policy = v1::Policy { mode: "off".into(), ..v1::Policy::default() };
     for change in text.split(|byte| *byte == b'\n').filter_map(|line| serde_json::from_slice(line).ok()) {
@@ -19,7 +19,7 @@ fn changes(text: &[u8]) {
     }
 }
 
-/// The first byte selects the decoder.
+/// Runs the target. The first byte selects the decoder.
 pub fn run(bytes: &[u8]) {
     let Some((which, bytes)) = bytes.split_first() else {
         return;

@@ -1,6 +1,8 @@
-//! Installs a snapshot with any pairs: it is complete, or refused without changing the state. An installed state copes with any further commands.
+//! Fuzzes snapshot installation. A snapshot must be installed completely, or be rejected without changing the state. An
+//! installed state must tolerate arbitrary further commands.
 //!
-//! The input has the pairs. Their order, and the state record's digest and counts, are made right, unless the input wants them wrong.
+//! The input supplies the key-value pairs. The target sorts them and computes the state record's digest and counts,
+//! unless the input asks for incorrect values.
 
 use super::{command, next, stream};
 use bytes::Bytes;
@@ -20,7 +22,7 @@ type Pairs = BTreeMap<Vec<u8>, Vec<u8>>;
 
 const GROUP: mareedb_ipc::wire::GroupId = FIRST_DATA_GROUP;
 
-/// The beginning of the input, for the state record.
+/// The first part of the input, from which the state record is built.
 #[derive(Serialize, Deserialize)]
 struct Head {
     meta: SnapshotMeta,
@@ -30,13 +32,13 @@ struct Head {
     rules: Rules,
     oldest: u64,
     elected_term: u64,
-    /// Errors that are added to the counts and the digest; below 0xf0: none.
+    /// Offsets that are added to the counts and the digest to make them incorrect. Values below 0xf0 are ignored.
     wrong: [u8; 4],
-    /// Number of pairs for each chunk.
+    /// Number of pairs per chunk.
     chunk: u8,
 }
 
-/// A pair of the tree (docs/formats/state.md).
+/// An input element that describes key-value pairs of the tree (docs/formats/state.md).
 #[derive(Serialize, Deserialize)]
 enum Piece {
     Current(Bytes, (u64, u64, u64, Option<Bytes>)),
@@ -48,17 +50,18 @@ enum Piece {
     Result(u8, u64, Outcome),
     Election(u64, Election),
     Raw(Bytes, Bytes),
-    /// The end of the pairs; steps follow.
+    /// Terminates the list of pairs. Steps follow in the input.
     End,
-    /// An older version that says when it was superseded.
+    /// An older version that records when it was superseded.
     Superseded(Bytes, u64, u64, (u64, u64, u64, Option<Bytes>)),
     /// Leaves or a hash of the chain, by level and number.
     Tile(u8, u64, Bytes),
-    /// All pairs of a chain, which later pieces may replace.
+    /// All pairs of a chain. Later elements may overwrite them.
     Chain(Chain),
-    /// All pairs of a store with leases, TTLs, changes and a retained prefix, and its state record.
+    /// All pairs, including the state record, of a prebuilt store with leases, TTLs, changes and a retained prefix.
     Made,
-    /// Changes a byte of the pair with this number: of its key, or further on of its value. Beyond those it removes the pair.
+    /// Sets the byte at offset `at` in the concatenated key and value of a pair. Removes the pair if the offset is out
+    /// of range.
     Edit {
         pair: u8,
         at: u16,
@@ -69,14 +72,14 @@ enum Piece {
 /// A chain that ends with the snapshot's last entry.
 #[derive(Clone, Copy, Serialize, Deserialize)]
 struct Chain {
-    /// Modulo 1024.
+    /// The number of leaves, modulo 1024.
     leaves: u16,
     pruned_tiles: u8,
     seal: Option<SealMark>,
 }
 
 impl Chain {
-    /// Adds its pairs. Returns its tree.
+    /// Inserts the chain's pairs and returns its Merkle frontier.
     fn add_to(self, pairs: &mut Pairs) -> Frontier {
         let leaf = |number: u16| Leaf { kind: Kind::Write, revision: number.into(), outcome: 0, writes: [0; 32] };
         let leaves: Vec<Leaf> = (0..self.leaves % 1024).map(leaf).collect();
@@ -157,24 +160,24 @@ fn digest_of(pairs: &Pairs) -> u128 {
     counted.fold(0, |sum, (key, value)| sum.wrapping_add(hash(key, value)))
 }
 
-/// The snapshot of [`Piece::Made`].
+/// Returns the snapshot for [`Element::Prebuilt`].
 fn made() -> &'static (SnapshotMeta, Pairs) {
     static MADE: OnceLock<(SnapshotMeta, Pairs)> = OnceLock::new();
     MADE.get_or_init(|| {
-        let dir = tempfile::tempdir().expect("a directory");
+        let dir = tempfile::tempdir().expect("failed to create a directory");
         let store = command::open(dir.path());
         command::create(&store);
-        // Until the lease is renewed.
+        // Apply the commands up to and including the lease renewal.
         for (index, given) in (0..).zip(command::commands_of_level_3().take(10)) {
             let stamp = Stamp::at(Revision::from_unix_ms(1 + index));
             let entry = LogEntry {
                 position: LogPosition { term: 1, index },
                 body: EntryBody::Normal(stamp.on(&encode_command(&given))),
             };
-            store.apply(GROUP, &[entry], 0).expect("a disk");
+            store.apply(GROUP, &[entry], 0).expect("apply failed");
         }
-        let (snapshot, meta) = store.open_snapshot(GROUP).expect("it opens");
-        let chunk = store.read_snapshot(snapshot, &[], u32::MAX).expect("it is read");
+        let (snapshot, meta) = store.open_snapshot(GROUP).expect("failed to open the snapshot");
+        let chunk = store.read_snapshot(snapshot, &[], u32::MAX).expect("failed to read the snapshot");
         let pairs: Pairs = chunk.entries.into_iter().map(|(key, value)| (key.into(), value.into())).collect();
         assert!(b"abcklx".iter().all(|space| pairs.keys().any(|key| key[0] == *space)), "{pairs:?}");
         (meta, pairs)
@@ -191,7 +194,7 @@ fn edit(pairs: &mut Pairs, pair: u8, at: u16, byte: u8) {
     }
 }
 
-/// Gives the state record of [`made`] the digest of the pairs as they are now, and its checksum.
+/// Updates the digest and checksum in the state record of [`prebuilt`] to match the current pairs.
 fn mend_record(pairs: &mut Pairs) {
     let (old, new) = (encode(&digest_of(&made().1)), encode(&digest_of(pairs)));
     if let Some(record) = pairs.get_mut(&b"s-state"[..])
@@ -203,7 +206,7 @@ fn mend_record(pairs: &mut Pairs) {
     }
 }
 
-/// The state record of these pairs.
+/// Encodes the state record for the given pairs.
 fn system(head: &Head, pairs: &Pairs, chain: Option<(Chain, Frontier)>) -> Vec<u8> {
     let (digest, mut data, mut idempotent, mut elections) = (digest_of(pairs), 0u64, 0u64, 0u64);
     for (key, value) in pairs {
@@ -273,12 +276,12 @@ pub fn run(mut bytes: &[u8]) {
         }
         pairs.insert(b"s-state".to_vec(), system(&head, &pairs, chain));
     }
-    let dir = tempfile::tempdir().expect("a directory");
+    let dir = tempfile::tempdir().expect("failed to create a directory");
     let store = command::open(dir.path());
     command::create(&store);
     let before = store.digest(GROUP);
     let install = RandomId(1);
-    store.begin_install(GROUP, install).expect("it begins");
+    store.begin_install(GROUP, install).expect("failed to start the installation");
     let mut pairs: Vec<_> = pairs.into_iter().map(|(key, value)| (Bytes::from(key), Bytes::from(value))).collect();
     let mut taken = 0;
     for (number, entries) in (0..).zip(pairs.chunks(usize::from(head.chunk).max(1))) {
@@ -289,7 +292,7 @@ pub fn run(mut bytes: &[u8]) {
         }
         taken += entries.len();
     }
-    // The chunks before a refused one may be a complete snapshot.
+    // The chunks before a rejected chunk may form a complete snapshot.
     pairs.truncate(taken);
     let Ok(installed) = store.finish_install(GROUP, install, &head.meta) else {
         assert_eq!(store.digest(GROUP), before);
@@ -300,13 +303,13 @@ pub fn run(mut bytes: &[u8]) {
         assert_eq!(store.digest(GROUP), before);
         return;
     }
-    // Another node that gets a snapshot of this state gets the same pairs.
-    let (snapshot, meta) = store.open_snapshot(GROUP).expect("it opens");
-    let chunk = store.read_snapshot(snapshot, &[], u32::MAX).expect("it is read");
+    // A snapshot of the installed state must contain the same pairs.
+    let (snapshot, meta) = store.open_snapshot(GROUP).expect("failed to open the snapshot");
+    let chunk = store.read_snapshot(snapshot, &[], u32::MAX).expect("failed to read the snapshot");
     assert_eq!(chunk.entries, pairs);
     store.close_snapshot(snapshot);
     assert_eq!(Some(&meta), store.persisted(GROUP).as_ref());
-    // Then the next entries of the log. Some end in an error, as on every replica.
+    // Apply further log entries. Some may fail, as they would on every replica.
     let mut at = meta.last_applied;
     let mut ms = Revision(head.clock).unix_ms();
     let mut failed = false;
@@ -435,7 +438,7 @@ pub fn seeds() -> Vec<Vec<u8>> {
         of(head(0, 0), vec![Piece::End]),
         of(head(9, 0xff), pieces()),
         of(head(9, 0), vec![raw, Piece::End]),
-        // Numbers at the end of their range.
+        // An index and a version at `u64::MAX`.
         of(head(u64::MAX, 0), pieces()),
         of(head(9, 0), vec![worn, Piece::End]),
         [

@@ -1,4 +1,5 @@
-//! Notes, verifier keys, leaves and the files of clients are read as they are written, or refused with a message. No proof makes a verifier panic.
+//! Fuzzes notes, verifier keys, leaves, and checkpoint and receipt files. Each must round-trip or be rejected with a
+//! message. No proof may make a verifier panic.
 
 use mareedb_trust::evidence::Evidence;
 use mareedb_trust::leaf::Leaf;
@@ -8,7 +9,7 @@ use std::str::FromStr;
 
 const RECEIPT: &[u8] = include_bytes!("../../../lib/trust/src/tests/receipt-v1.json");
 
-/// Only one text stands for a value, since signatures are checked over the text that is written again.
+/// Checks that a value has only one text form, because signatures are verified against the re-encoded text.
 fn has_one_text<T: FromStr<Err: Display> + Display>(text: &str) {
     match text.parse::<T>() {
         Ok(value) => assert_eq!(value.to_string(), text),
@@ -35,15 +36,15 @@ pub fn run(bytes: &[u8]) {
             assert!(2 * signers.len() > keys.all().len());
         }
     }
-    // Without keys no signature stands before the proofs, which then get any size and root.
+    // Removing the keys skips the signature check, so that arbitrary sizes and roots reach the proof verification.
     evidence.keys = None;
     let _ = evidence.verify();
 }
 
 pub fn seeds() -> Vec<Vec<u8>> {
-    let mut evidence = Evidence::from_file(RECEIPT).expect("a file");
-    let receipt = evidence.receipt.take().expect("a receipt");
-    let keys = evidence.keys.as_ref().expect("keys");
+    let mut evidence = Evidence::from_file(RECEIPT).expect("the sample file should parse");
+    let receipt = evidence.receipt.take().expect("the sample file should have a receipt");
+    let keys = evidence.keys.as_ref().expect("the sample file should have keys");
     vec![
         RECEIPT.into(),
         evidence.to_file().into(),

@@ -1,4 +1,4 @@
-//! The frames of a client and of hyper, on a connection whose unary calls are taken out.
+//! Fuzzes HTTP/2 frames from the client and from hyper, on a connection whose unary calls bypass hyper.
 
 use bytes::{BufMut, BytesMut};
 use mareedb_gatewayd::grpc::fast_path::connection::{Connection, Event};
@@ -6,11 +6,12 @@ use mareedb_gatewayd::grpc::fast_path::headers::put_field;
 
 const HEADERS: u8 = 1;
 const WINDOW_UPDATE: u8 = 8;
-/// In place of a kind: headers of a put.
+/// A pseudo frame type that stands for the HEADERS frame of a put.
 const PUT: u8 = 255;
 const END_HEADERS: u8 = 4;
 
-/// Frames: who sends it (0: hyper), kind, flags, stream, length, payload. An answer is as long as its stream's number squared.
+/// Runs the target. Each input frame consists of the sender (0 for hyper), type, flags, stream id, length and payload.
+/// The length of a response is the square of its stream id.
 pub fn run(mut bytes: &[u8]) {
     let mut connection = Connection::default();
     let mut window: i64 = 65_535;
@@ -20,7 +21,7 @@ pub fn run(mut bytes: &[u8]) {
         let stream = u32::from(*stream);
         let frame = match *kind {
             PUT => frame(HEADERS, END_HEADERS, stream, &put()),
-            // Hyper's headers are whole.
+            // hyper always sends complete header blocks.
             kind if *who == 0 => frame(kind, flags | END_HEADERS, stream, payload),
             kind => frame(kind, *flags, stream, payload),
         };
@@ -34,28 +35,28 @@ pub fn run(mut bytes: &[u8]) {
             connection.from_client.unsplit(frame);
             while let Ok(Some(event)) = connection.next_event() {
                 if let Event::Begun { stream, .. } = event {
-                    let len = usize::try_from(stream * stream).expect("a byte squared");
+                    let len = usize::try_from(stream * stream).expect("the square of a byte fits in usize");
                     connection.answer(stream, len, |out| out.put_bytes(7, len));
                 }
             }
         }
         let out = connection.out.split();
         window -= data_bytes(&out);
-        assert!(window >= 0, "the client's window is exceeded");
+        assert!(window >= 0, "the client's flow-control window was exceeded");
     }
 }
 
-/// Bytes of data in whole frames.
+/// Returns the total payload size of the DATA frames, and asserts that all frames are complete.
 fn data_bytes(mut frames: &[u8]) -> i64 {
     let mut data = 0;
     while let [a, b, c, kind, _, _, _, _, _, rest @ ..] = frames {
         let len = usize::from(*a) << 16 | usize::from(*b) << 8 | usize::from(*c);
         if *kind == 0 {
-            data += i64::try_from(len).expect("three bytes");
+            data += i64::try_from(len).expect("a 24-bit length fits in i64");
         }
-        frames = rest.get(len..).expect("frames are whole");
+        frames = rest.get(len..).expect("truncated frame payload");
     }
-    assert!(frames.is_empty(), "frames are whole");
+    assert!(frames.is_empty(), "truncated frame header");
     data
 }
 
@@ -80,9 +81,9 @@ pub fn seeds() -> Vec<Vec<u8>> {
     let put = |stream| vec![1, PUT, 0, stream, 0];
     vec![
         [put(1), vec![1, 0, 1, 1, 3, 7, 7, 7], put(3)].concat(),
-        // An answer of 64,000 bytes, which needs both windows, beside data of hyper's.
+        // A 64,000-byte response that needs both flow-control windows, interleaved with data from hyper.
         [put(253), vec![0, 0, 1, 1, 2, 7, 7], update(253, 9999), update(0, 9999)].concat(),
-        // Settings of both, and a GOAWAY.
+        // SETTINGS frames from both sides, and a GOAWAY.
         [
             vec![1, 4, 0, 0, 6, 0, 4, 0, 0, 0, 9],
             vec![0, 4, 0, 0, 6, 0, 3, 0, 0, 1, 0],
@@ -91,7 +92,7 @@ pub fn seeds() -> Vec<Vec<u8>> {
             put(7),
         ]
         .concat(),
-        // A block of headers as it is sent, and its rest.
+        // A raw HEADERS frame followed by a CONTINUATION frame.
         vec![1, 1, 0, 9, 2, 0x83, 0x86, 1, 9, 4, 9, 0],
     ]
 }

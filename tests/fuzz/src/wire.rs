@@ -1,4 +1,4 @@
-//! Any bytes between daemons are a message, which survives encoding, or an error.
+//! Fuzzes the messages between daemons. Arbitrary bytes must yield a message that round-trips or an error.
 
 use super::stream;
 use bytes::Bytes;
@@ -32,7 +32,7 @@ fn decodes<T: serde::Serialize + serde::de::DeserializeOwned + PartialEq + Debug
     }
 }
 
-/// The parts and the cursor of a backup, as a client sends them back, lead to its end by cursors that can be decoded.
+/// Checks that a backup resumed from client-supplied parts and cursor terminates, and produces only decodable cursors.
 fn backup_progress(bytes: &[u8]) {
     let Ok((parts, mut cursor)) = decode::<(Bytes, Bytes)>(bytes) else {
         return;
@@ -40,12 +40,12 @@ fn backup_progress(bytes: &[u8]) {
     if Progress::decode(&parts, &cursor).is_none() {
         return;
     }
-    while let Some(next) = Progress::decode(&parts, &cursor).expect("it was given").advance(None) {
+    while let Some(next) = Progress::decode(&parts, &cursor).expect("a returned cursor should decode").advance(None) {
         cursor = next;
     }
 }
 
-/// The first byte selects the type of the message.
+/// Runs the target. The first byte selects the message type.
 pub fn run(bytes: &[u8]) {
     let Some((which, bytes)) = bytes.split_first() else {
         return;
@@ -65,7 +65,7 @@ pub fn run(bytes: &[u8]) {
     }
 }
 
-/// A request to change the members, as gateways forward it.
+/// Returns a membership change request, as forwarded by gateways.
 pub(crate) fn members_request() -> MembersRequest {
     MembersRequest {
         by: String::new(),
@@ -74,7 +74,7 @@ pub(crate) fn members_request() -> MembersRequest {
     }
 }
 
-/// A change of the members that is under way.
+/// Returns a membership change that is in progress.
 pub(crate) fn job() -> Job {
     Job {
         kind: JobKind::Add,
@@ -130,7 +130,7 @@ pub(crate) const HEAD: Head = Head { size: 300, root: [7; 32] };
 const SEAL: SealMark = SealMark { size: 300, revision: Revision(9), previous: 2 };
 pub(crate) const ORDER: Order = Order::Rebuild(RebuildOrder { from: Some(NodeId(2)) });
 
-/// A replica that is in quarantine for the second time.
+/// Returns the integrity status of a replica that is quarantined for the second time.
 pub(crate) fn standing() -> Standing {
     let quarantine = |cause| Quarantine { cause, since_unix_ms: 5, order: Some(RebuildOrder { from: None }) };
     Standing {
@@ -157,7 +157,7 @@ pub(crate) fn mismatch() -> Mismatch {
     }
 }
 
-/// Seeds of messages of one type.
+/// Encodes messages of one type as seeds, each prefixed with the selector byte.
 fn each<T: serde::Serialize>(which: u8, messages: &[T]) -> Vec<Vec<u8>> {
     let sealed = |message| [vec![which], stream(std::slice::from_ref(message))].concat();
     messages.iter().map(sealed).collect()

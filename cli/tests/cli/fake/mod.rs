@@ -1,4 +1,4 @@
-//! Fake nodes for the client, which answer as a test needs.
+//! Fake gRPC nodes with configurable behaviour, for testing the CLI.
 
 use mareedb_api::v1;
 use mareedb_api::v1::cluster_server::{Cluster, ClusterServer};
@@ -15,51 +15,51 @@ use tonic::transport::Server;
 use tonic::transport::server::TcpIncoming;
 use tonic::{Request, Response, Status};
 
-/// How a fake node answers.
+/// The behaviour of a fake node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Mode {
-    /// It answers correctly; a range is [`KEYS`] in one page.
+    /// Responds normally. A range returns [`KEYS`] in one page.
     Answers,
-    /// It answers correctly; a range never ends.
+    /// Responds normally, but a range returns pages forever.
     Endless,
-    /// It receives requests and never answers, except for the first page of a range.
+    /// Accepts requests but never responds, except with the first page of a range.
     Hangs,
-    /// The connection breaks during each request.
+    /// Fails each request as if the connection had broken.
     Breaks,
-    /// It answers that there is no quorum.
+    /// Responds with `NO_QUORUM`.
     NoQuorum,
-    /// It was removed from its cluster.
+    /// Reports that the node was removed from its cluster.
     Removed,
-    /// One of its daemons was started again many times.
+    /// Reports that a daemon has restarted many times.
     Dies,
-    /// It answers correctly; a history takes [`HISTORY_TIME`].
+    /// Responds normally, but a history request takes [`HISTORY_TIME`].
     Slow,
 }
 
-/// How long a node may collect a history while another one does not answer.
+/// Time that a node may need to collect the history while a peer is unresponsive.
 pub const HISTORY_TIME: Duration = Duration::from_millis(1_800);
 
-/// The keys that a fake node has.
+/// The keys stored on a fake node.
 pub const KEYS: [&str; 4] = ["k1", "k2", "k3", "k4"];
-/// The revision of its answers.
+/// The revision in a fake node's responses.
 pub const REVISION: u64 = 4711;
 
-/// A fake node, which records the requests that it gets.
+/// A fake node that records the requests it receives.
 #[derive(Clone)]
 pub struct Fake {
     mode: Mode,
-    /// All puts that it got.
+    /// The put requests received.
     pub puts: Arc<Mutex<Vec<v1::PutRequest>>>,
-    /// All range requests that it got.
+    /// The range requests received.
     pub ranges: Arc<Mutex<Vec<v1::RangeRequest>>>,
-    /// All requests to transfer the leadership that it got.
+    /// The leadership transfer requests received.
     pub transfers: Arc<Mutex<Vec<v1::TransferLeadershipRequest>>>,
-    /// Its address.
+    /// The node's listen address.
     pub endpoint: String,
 }
 
 impl Fake {
-    /// Starts it on its own thread.
+    /// Starts a fake node on its own thread.
     pub fn start(mode: Mode) -> Fake {
         let (listener, endpoint) = listen();
         listener.set_nonblocking(true).unwrap();
@@ -92,19 +92,19 @@ impl Fake {
     }
 }
 
-/// A node whose processes are stopped: only the kernel accepts connections.
+/// Simulates a node whose processes are stopped: the kernel accepts connections, but nothing responds.
 pub fn stopped() -> (TcpListener, String) {
     listen()
 }
 
-/// A free port on loopback, and its endpoint.
+/// Binds a free loopback port, and returns the listener and its endpoint.
 pub fn listen() -> (TcpListener, String) {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let endpoint = listener.local_addr().unwrap().to_string();
     (listener, endpoint)
 }
 
-/// The command line client, with its output in pipes.
+/// Builds a CLI command with piped stdout and stderr.
 pub fn cli(endpoints: &[&str], arguments: &[&str]) -> Command {
     let mut command = Command::new(env!("CARGO_BIN_EXE_maree-db-cli"));
     command
@@ -126,29 +126,29 @@ impl Kv for Fake {
     type WatchStream = BoxStream<v1::WatchResponse>;
 
     async fn watch(&self, _request: Request<v1::WatchRequest>) -> Result<Response<Self::WatchStream>, Status> {
-        Err(Status::unimplemented("not asked in these tests"))
+        Err(Status::unimplemented("not used by these tests"))
     }
 
     async fn count(&self, _request: Request<v1::RangeRequest>) -> Result<Response<v1::CountResponse>, Status> {
-        Err(Status::unimplemented("not asked in these tests"))
+        Err(Status::unimplemented("not used by these tests"))
     }
 
     async fn delete_range(
         &self,
         _request: Request<v1::DeleteRangeRequest>,
     ) -> Result<Response<v1::DeleteRangeResponse>, Status> {
-        Err(Status::unimplemented("not asked in these tests"))
+        Err(Status::unimplemented("not used by these tests"))
     }
 
     async fn versions(&self, _request: Request<v1::VersionsRequest>) -> Result<Response<v1::VersionsResponse>, Status> {
-        Err(Status::unimplemented("not asked in these tests"))
+        Err(Status::unimplemented("not used by these tests"))
     }
 
     async fn retention(
         &self,
         _request: Request<v1::RetentionRequest>,
     ) -> Result<Response<v1::RetentionResponse>, Status> {
-        Err(Status::unimplemented("not asked in these tests"))
+        Err(Status::unimplemented("not used by these tests"))
     }
 
     async fn put(&self, request: Request<v1::PutRequest>) -> Result<Response<v1::PutResponse>, Status> {
@@ -203,40 +203,40 @@ impl Kv for Fake {
 #[tonic::async_trait]
 impl Cluster for Fake {
     async fn bft(&self, _request: Request<v1::BftRequest>) -> Result<Response<v1::BftStatus>, Status> {
-        Err(Status::unimplemented("not asked in these tests"))
+        Err(Status::unimplemented("not used by these tests"))
     }
     async fn set_guard(&self, _request: Request<v1::GuardRequest>) -> Result<Response<v1::BftStatus>, Status> {
-        Err(Status::unimplemented("not asked in these tests"))
+        Err(Status::unimplemented("not used by these tests"))
     }
     async fn add_node(&self, _request: Request<v1::AddNodeRequest>) -> Result<Response<v1::JobsResponse>, Status> {
-        Err(Status::unimplemented("not asked in these tests"))
+        Err(Status::unimplemented("not used by these tests"))
     }
     async fn remove_node(
         &self,
         _request: Request<v1::RemoveNodeRequest>,
     ) -> Result<Response<v1::JobsResponse>, Status> {
-        Err(Status::unimplemented("not asked in these tests"))
+        Err(Status::unimplemented("not used by these tests"))
     }
     async fn cancel_job(&self, _request: Request<v1::CancelJobRequest>) -> Result<Response<v1::JobsResponse>, Status> {
-        Err(Status::unimplemented("not asked in these tests"))
+        Err(Status::unimplemented("not used by these tests"))
     }
     async fn jobs(&self, _request: Request<v1::JobsRequest>) -> Result<Response<v1::JobsResponse>, Status> {
-        Err(Status::unimplemented("not asked in these tests"))
+        Err(Status::unimplemented("not used by these tests"))
     }
     async fn finalize(&self, _request: Request<v1::FinalizeRequest>) -> Result<Response<v1::JobsResponse>, Status> {
-        Err(Status::unimplemented("not asked in these tests"))
+        Err(Status::unimplemented("not used by these tests"))
     }
     async fn install_licence(
         &self,
         _request: Request<v1::InstallLicenceRequest>,
     ) -> Result<Response<v1::Licence>, Status> {
-        Err(Status::unimplemented("not asked in these tests"))
+        Err(Status::unimplemented("not used by these tests"))
     }
     async fn drain_node(
         &self,
         _request: Request<v1::DrainNodeRequest>,
     ) -> Result<Response<v1::DrainNodeResponse>, Status> {
-        Err(Status::unimplemented("not asked in these tests"))
+        Err(Status::unimplemented("not used by these tests"))
     }
     async fn status(
         &self,
@@ -257,7 +257,7 @@ impl Cluster for Fake {
                 ..v1::ClusterStatusResponse::default()
             }));
         }
-        // A node answers this in every other mode.
+        // The status request succeeds in all other modes.
         Ok(Response::new(v1::ClusterStatusResponse {
             verdict: "degraded".into(),
             members: vec![v1::Member {
@@ -272,7 +272,7 @@ impl Cluster for Fake {
 
     async fn overview(&self, _request: Request<v1::OverviewRequest>) -> Result<Response<v1::Overview>, Status> {
         if self.mode != Mode::Answers {
-            return Err(Status::unimplemented("as a node of an earlier release"));
+            return Err(Status::unimplemented("simulating an earlier release"));
         }
         Ok(Response::new(v1::Overview {
             level: "warn".into(),

@@ -1,4 +1,4 @@
-//! `tamperlock status`, `seal`, `rebuild` and `release`.
+//! Tests `tamperlock status`, `seal`, `rebuild` and `release`.
 
 use super::Bed;
 use super::ledger::signed;
@@ -61,7 +61,8 @@ fn status(state: &str, mut copies: [ChainCopy; 3]) -> TrustStatus {
     }
 }
 
-/// A node that shows node3 as each of these in turn, and the two others with the seal.
+/// Creates a fixture whose successive status responses show node3 in each of the given states. node1 and node2 have
+/// always computed the seal.
 fn showing(thirds: impl IntoIterator<Item = ChainCopy>) -> Bed {
     let bed = Bed::new(0);
     let beside_two = |third| status("on", [sealed(SEAL_SIZE, 0), sealed(SEAL_SIZE, 0), third]);
@@ -98,7 +99,7 @@ fn status_names_who_differs_and_who_is_in_quarantine() {
     });
     bed.ledger().statuses = [status].into();
     let expected = "\
-TamperLock: ALARM, as node1 sees it
+TamperLock: ALARM, as seen by node1
 As the node says.
 
 Group 1 (data): maree-db/c1/1
@@ -106,10 +107,10 @@ NODE   HISTORY      ENTRIES  ROOT          NOTES
 node1  differs      1,200    AAAAAAAAAAAA
 node2  differs      1,200    AAAAAAAAAAAA
 node3  quarantined  1,200    AAAAAAAAAAAA
-Last seal: none that this node knows of
+Last seal: none known to this node
 No majority agrees from leaf 7 on: node1, node2
-  Nobody is touched. Decide whom you trust: maree-db-cli tamperlock rebuild NODE --group 1 --from NODE
-node3 is in quarantine since 1970-01-01T00:00:00Z: its files are damaged
+  No replica is changed automatically. Rebuild from a node that you trust: maree-db-cli tamperlock rebuild NODE --group 1 --from NODE
+node3 has been in quarantine since 1970-01-01T00:00:00Z: its files are damaged
   it is waiting
 ";
     assert_eq!(bed.run("tamperlock status", 11).0, expected);
@@ -122,14 +123,14 @@ fn a_seal_is_awaited_and_its_roots_are_compared() {
         (sealed(SEAL_SIZE, 255), 12, "root ////////////: node3"),
         (quarantined("copying"), 10, "in quarantine or rebuilt: node3"),
         (rebuilt(1), 10, "in quarantine or rebuilt: node3"),
-        (copy("unknown"), 10, "not heard from: node3"),
+        (copy("unknown"), 10, "not responding: node3"),
     ] {
         // The root of an earlier seal is not compared.
         let earlier = sealed(SEAL_SIZE - 1, 9);
         let bed = showing([earlier.clone(), earlier, last]);
         bed.says("--timeout 2s tamperlock seal", code, &[expected]);
     }
-    let gave_up = "gave up waiting: group 1: no root yet of node3";
+    let gave_up = "gave up waiting: group 1: no root yet from node3";
     showing([copy("equal")]).says("tamperlock seal --limit 2s", 10, &[gave_up]);
 }
 
@@ -137,7 +138,7 @@ fn a_seal_is_awaited_and_its_roots_are_compared() {
 fn a_rebuild_is_awaited_and_an_earlier_one_is_not_taken_for_it() {
     let waits = quarantined("needs_operator");
     let bed = showing([rebuilt(1), rebuilt(1), waits, quarantined("copying"), rebuilt(2)]);
-    let done = ["node3 has a new copy from node1", "state/suspect-2"];
+    let done = ["node3 was rebuilt from node1", "state/suspect-2"];
     bed.says("--timeout 60s tamperlock rebuild node3 --from node1", 0, &done);
     let orders = &bed.ledger().rebuilds;
     assert!(matches!(&orders[..], [order] if order.node == "node3" && order.from == "node1"));

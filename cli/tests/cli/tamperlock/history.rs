@@ -1,4 +1,4 @@
-//! `tamperlock checkpoint`, and `tamperlock verify --since`.
+//! Tests `tamperlock checkpoint` and `tamperlock verify --since`.
 
 use super::Bed;
 use super::ledger::Ledger;
@@ -8,10 +8,10 @@ use serde_json::json;
 const VERIFY: &str = "tamperlock verify --since c";
 const MOVE_ON: &str = "tamperlock verify --since c --save c";
 
-/// With the checkpoint `c` of 300 entries, and 300 more since.
+/// Creates a fixture with 600 entries and a checkpoint file `c` that covers the first 300.
 fn pinned() -> Bed {
     let bed = Bed::new(300);
-    let saved = ["300 entries", "taken on trust", "Saved: c"];
+    let saved = ["300 entries", "trusted without verification", "Saved: c"];
     bed.says("tamperlock checkpoint c", 0, &saved);
     bed.ledger().grow(300);
     bed
@@ -22,7 +22,7 @@ fn a_history_that_was_added_to_is_verified_and_saved() {
     let bed = pinned();
     let expected = "Checkpoint: maree-db/c1/1, 600 entries\n\
         Signed by: node1, node2, node3 (3 of 3 voters)\n\
-        Keys: a majority of those in c has signed\n\
+        Keys: signed by a majority of the keys pinned in c\n\
         History begins with the 300 entries of c.\n\
         Saved: c\n\
         VERIFIED\n";
@@ -47,13 +47,13 @@ fn the_group_is_that_of_the_file() {
 fn a_file_grows_with_the_partitions_and_each_one_is_compared() {
     let bed = pinned();
     bed.ledger().second_size = Some(400);
-    bed.says(VERIFY, 0, &["Partitions that are new since: 1."]);
+    bed.says(VERIFY, 0, &["New partitions: 1."]);
     bed.says(MOVE_ON, 0, &["600 entries, and 1 more with 400 entries"]);
     bed.ledger().second_size = Some(500);
     bed.says(VERIFY, 0, &["History begins with the 1,000 entries of c."]);
     bed.ledger().second_size = Some(399);
     bed.says(MOVE_ON, 12, &["partition 2: ", "had 400 entries, and now has 399"]);
-    // Put back to before the split.
+    // Roll the cluster back to before the split.
     bed.ledger().second_size = None;
     bed.says(MOVE_ON, 1, &["there is no group 2"]);
     bed.ledger().entries.truncate(350);
@@ -73,13 +73,13 @@ fn each_lie_is_a_broken_proof_and_leaves_the_file() {
             },
             "history was rewritten",
         ),
-        (|node| node.cluster = "c2", "of maree-db/c2/1, not of maree-db/c1/1"),
-        (|node| node.garbles = true, "another root"),
+        (|node| node.cluster = "c2", "for maree-db/c2/1, not for maree-db/c1/1"),
+        (|node| node.garbles = true, "a different root"),
         (|node| node.signers = vec![1, 1], "1 of 3 voters"),
         (|node| (node.signers, node.voters) = (vec![1], 1), "1 of 3 voters"),
-        // One node calls itself the whole cluster, or makes up the others.
-        (|node| node.set_members(&[1]), "poses as the cluster"),
-        (|node| node.set_members(&[1, 8, 9]), "poses as the cluster"),
+        // One node claims to be the whole cluster, or invents the other members.
+        (|node| node.set_members(&[1]), "the cluster is being impersonated"),
+        (|node| node.set_members(&[1, 8, 9]), "the cluster is being impersonated"),
     ];
     for (lie, expected) in lies {
         let bed = pinned();
@@ -97,9 +97,9 @@ fn a_proof_that_cannot_be_had_is_neither_broken_nor_verified() {
     bed.ledger().refusal = Some(ErrorCode::NoQuorum);
     bed.says(VERIFY, 11, &["NO_QUORUM"]);
     assert_eq!(bed.json(VERIFY, 11)["verdict"], "unproved");
-    // Nobody listens on port 1.
+    // Nothing listens on port 1.
     bed.endpoint = "127.0.0.1:1".into();
-    bed.says(VERIFY, 2, &["no node answers"]);
+    bed.says(VERIFY, 2, &["no node responded"]);
 }
 
 #[test]
@@ -108,14 +108,14 @@ fn new_members_are_told_and_pinned_once_a_majority_of_the_old_has_signed() {
     bed.write("old", &bed.read("c"));
     bed.ledger().set_members(&[1, 2, 4]);
     bed.ledger().signers = vec![1, 4];
-    bed.says(MOVE_ON, 13, &["only 1 of the 3 voters", "Try again"]);
+    bed.says(MOVE_ON, 13, &["only 1 of the 3 voters", "Retry when"]);
     assert_eq!(bed.read("c"), bed.read("old"));
 
     bed.ledger().signers = vec![1, 2];
-    let change = ["Members have changed", "new:  node4+", "gone: node3+"];
+    let change = ["Members have changed", "added:   node4+", "removed: node3+"];
     bed.says(VERIFY, 0, &[&change[..], &["--save to a new file"]].concat());
-    // One node can say that, too: a timer must not pin it.
-    bed.says(MOVE_ON, 10, &["c keeps its keys"]);
+    // A single node could fake a membership change, so a scheduled job must not pin the new keys.
+    bed.says(MOVE_ON, 10, &["the keys pinned in c were not replaced"]);
     assert_eq!(bed.read("c"), bed.read("old"));
     bed.says("tamperlock verify --since c --save new", 0, &change);
     bed.write("c", &bed.read("new"));
@@ -141,7 +141,7 @@ fn pruning_leaves_the_newest_entries_unchecked_and_says_so() {
     let bed = pinned();
     let before = bed.read("c");
     bed.ledger().oldest_leaf = 512;
-    // This is what a claim of pruning can hide.
+    // A node can hide this rewrite by claiming to have pruned the entry.
     bed.ledger().rewrite(256);
     let partly = ["256 of the 300", "NOT CHECKED: the newest 44", "Not saved", "PARTLY"];
     bed.says(MOVE_ON, 10, &partly);
@@ -162,7 +162,7 @@ fn a_pruned_checkpoint_without_an_anchor_is_unproved() {
     bed.ledger().grow(300);
     bed.ledger().oldest_leaf = 256;
     bed.says(VERIFY, 13, &["none of its 10 entries was checked"]);
-    // That hides nothing else.
+    // Pruning does not hide other violations.
     bed.ledger().set_members(&[7, 8, 9]);
     bed.run(VERIFY, 12);
 }
@@ -174,8 +174,8 @@ fn what_rest_answers_is_a_checkpoint_file() {
     bed.write("c", &serde_json::to_string(&answer).unwrap());
     bed.write("note", &answer.checkpoint);
     bed.ledger().grow(1);
-    bed.says(VERIFY, 0, &["a majority of those in c"]);
-    bed.says("tamperlock verify --since note", 0, &["taken on trust"]);
+    bed.says(VERIFY, 0, &["a majority of the keys pinned in c"]);
+    bed.says("tamperlock verify --since note", 0, &["trusted without verification"]);
     bed.ledger().rewrite(3);
     bed.run("tamperlock verify --since note", 12);
 }
@@ -186,7 +186,7 @@ fn no_file_is_replaced_but_the_verified_one() {
     let before = bed.read("c");
     bed.write("other", &before);
     for line in ["tamperlock checkpoint c", "tamperlock verify --save c", "tamperlock verify --since other --save c"] {
-        bed.says(line, 64, &["c exists already"]);
+        bed.says(line, 64, &["c already exists"]);
     }
     assert_eq!(bed.read("c"), before);
     std::os::unix::fs::symlink("c", bed.path("link")).unwrap();
@@ -199,7 +199,7 @@ fn a_file_that_is_unusable_is_named() {
     let bed = pinned();
     bed.says("tamperlock verify --since gone", 1, &["gone: No such file"]);
     bed.says("tamperlock verify --receipt c", 64, &["with --since"]);
-    bed.says("tamperlock verify --since /dev/zero", 64, &["more than"]);
+    bed.says("tamperlock verify --since /dev/zero", 64, &["larger than"]);
     bed.write("c", &bed.read("c").replace("\\n300\\n", "\\n299\\n"));
-    bed.says(VERIFY, 12, &["c does not hold in itself", "signature"]);
+    bed.says(VERIFY, 12, &["c is not self-consistent", "signature"]);
 }

@@ -1,4 +1,4 @@
-//! What the fake node knows: keys, a chain of their writes, and the voters that sign it.
+//! The state of the fake node: its keys, the chain of their writes, and the voters that sign the chain.
 
 use ed25519_dalek::SigningKey;
 use mareedb_api::{ApiError, ErrorCode, v1};
@@ -13,34 +13,34 @@ use std::collections::VecDeque;
 use std::ops::Range;
 use tonic::codegen::Bytes;
 
-/// Entry `n` has this revision plus `n`.
+/// The revision of entry 0. Entry `n` has revision `FIRST_REVISION + n`.
 const FIRST_REVISION: u64 = 1000;
 
-/// A cluster, as one node shows it. Tests change its fields to make it lie.
+/// A cluster as reported by one node. Tests modify the fields to simulate a dishonest node.
 pub struct Ledger {
     /// The cluster's id.
     pub cluster: &'static str,
-    /// What each entry has written.
+    /// The writes of each entry.
     pub entries: Vec<Vec<Written>>,
-    /// The nodes whose keys it tells.
+    /// The members whose public keys the node reports.
     pub members: Vec<u8>,
-    /// The number of voters that it tells.
+    /// The number of voters that the node reports.
     pub voters: u32,
-    /// The size of a second partition, whose entries are the first ones of the other; `None`: there is none.
+    /// The size of the second partition, if there is one. Its entries are a prefix of the first partition's entries.
     pub second_size: Option<u64>,
-    /// The nodes that sign.
+    /// The nodes that sign checkpoints.
     pub signers: Vec<u8>,
-    /// It proves nothing that needs an earlier leaf.
+    /// The oldest retained leaf. Proofs that need an earlier leaf fail.
     pub oldest_leaf: u64,
-    /// Its answer to all requests for proofs.
+    /// If set, all proof requests fail with this error.
     pub refusal: Option<ErrorCode>,
-    /// Whether it changes a hash of each proof.
+    /// Whether the node corrupts one hash in each proof.
     pub garbles: bool,
-    /// Whether it stores another value than a put has.
+    /// Whether the node stores a value that differs from the one in the put request.
     pub falsifies: bool,
-    /// Its next answers to Status; the last one stays.
+    /// Queued responses to `Status`. The last one is repeated.
     pub statuses: VecDeque<v1::TrustStatus>,
-    /// The orders to rebuild that it got.
+    /// The rebuild requests received.
     pub rebuilds: Vec<v1::RebuildRequest>,
 }
 
@@ -63,7 +63,7 @@ impl Default for Ledger {
     }
 }
 
-/// A checkpoint with the signatures of these nodes.
+/// Returns the checkpoint as a note signed by `nodes`.
 pub fn signed(checkpoint: Checkpoint, nodes: &[u8]) -> String {
     let mut note = Note::new(checkpoint);
     for &node in nodes {
@@ -93,19 +93,19 @@ impl Ledger {
         self.entries.resize(self.entries.len() + entries, Vec::new());
     }
 
-    /// Changes what an entry has written.
+    /// Replaces the writes of an existing entry.
     pub fn rewrite(&mut self, entry: usize) {
         let (key, value) = ("forged".into(), None);
         self.entries[entry] = vec![Written { key, value }];
     }
 
-    /// Makes these nodes the voters, who all sign.
+    /// Makes `nodes` the voters, all of which sign checkpoints.
     pub fn set_members(&mut self, nodes: &[u8]) {
         (self.members, self.signers) = (nodes.into(), nodes.into());
         self.voters = nodes.len().try_into().unwrap();
     }
 
-    /// A key as of a revision; 0: now.
+    /// Reads a key at revision `as_of`, or at the latest revision if that is 0.
     pub fn get(&self, key: &[u8], as_of: u64) -> Option<v1::Item> {
         let entries = (FIRST_REVISION..).zip(&self.entries);
         let past = entries.filter(|(revision, _)| as_of == 0 || *revision <= as_of);
@@ -119,7 +119,7 @@ impl Ledger {
         })
     }
 
-    /// Today's checkpoint.
+    /// Returns the current checkpoint of a group.
     pub fn checkpoint(&self, group: Option<u64>) -> Result<v1::Checkpoint, ApiError> {
         self.check_leaf(self.size())?;
         let size = self.second_size.filter(|_| group == Some(2));
@@ -141,7 +141,7 @@ impl Ledger {
         }
     }
 
-    /// The receipt of a write, with the oldest checkpoint that has it.
+    /// Returns the receipt for a write, with the oldest checkpoint that includes it.
     pub fn receipt(&self, revision: u64) -> Result<v1::Receipt, ApiError> {
         let leaf = revision - FIRST_REVISION;
         let v1::InclusionProof { data, path, .. } = self.proof(leaf, leaf + 1)?;
@@ -149,7 +149,7 @@ impl Ledger {
         Ok(v1::Receipt { checkpoint, keys, voters, leaf, data, path })
     }
 
-    /// A proof of inclusion.
+    /// Returns an inclusion proof.
     pub fn proof(&self, leaf: u64, size: u64) -> Result<v1::InclusionProof, ApiError> {
         self.check_leaf(leaf)?;
         Ok(v1::InclusionProof {
@@ -161,7 +161,7 @@ impl Ledger {
         })
     }
 
-    /// A proof of consistency.
+    /// Returns a consistency proof.
     pub fn consistency(&self, from: u64, to: u64) -> Result<v1::ConsistencyProof, ApiError> {
         if whole_tiles(from) != from {
             self.check_leaf(from)?;
@@ -178,7 +178,7 @@ impl Ledger {
     fn check_leaf(&self, leaf: u64) -> Result<(), ApiError> {
         let pruned = (leaf < self.oldest_leaf).then_some(ErrorCode::RevisionCompacted);
         let refusal = self.refusal.or(pruned);
-        refusal.map_or(Ok(()), |code| Err(ApiError::new(code, "as the test says")))
+        refusal.map_or(Ok(()), |code| Err(ApiError::new(code, "injected by the test")))
     }
 
     fn size(&self) -> u64 {

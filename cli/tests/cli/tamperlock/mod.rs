@@ -1,4 +1,4 @@
-//! The commands of `tamperlock`, and `--receipt`, against a fake node that has a real chain and lies when a test says so.
+//! Tests the `tamperlock` commands and `--receipt` against a fake node that has a real chain and can be made dishonest.
 
 mod care;
 mod history;
@@ -14,7 +14,7 @@ use std::path::PathBuf;
 use std::sync::MutexGuard;
 use tempfile::TempDir;
 
-/// A fake node, and a folder in which the client runs.
+/// A fake node and a working directory for the CLI.
 struct Bed {
     node: Node,
     endpoint: String,
@@ -22,7 +22,7 @@ struct Bed {
 }
 
 impl Bed {
-    /// With so many entries in the history.
+    /// Starts a node whose history has `entries` entries.
     fn new(entries: usize) -> Bed {
         let node = Node::default();
         node.ledger().grow(entries);
@@ -44,13 +44,14 @@ impl Bed {
         (text(output.stdout), text(output.stderr))
     }
 
-    /// Runs a command line, and checks its exit code and that it says these things. Only 0 may look like success, only 12 like a broken proof.
+    /// Runs a command line, and checks its exit code and that its output contains all of `expected`. The output may
+    /// report success only with exit code 0, and a broken proof only with exit code 12.
     #[track_caller]
     fn says(&self, line: &str, code: i32, expected: &[&str]) {
         let (out, errors) = self.run(line, code);
         let text = out + &errors;
         for part in expected {
-            assert!(text.contains(part), "{line}: no '{part}' in:\n{text}");
+            assert!(text.contains(part), "{line}: '{part}' not found in:\n{text}");
         }
         assert!(code == 0 || !text.contains("\nVERIFIED"), "{text}");
         assert!(code == 12 || !text.contains("BROKEN"), "{text}");
@@ -73,7 +74,7 @@ impl Bed {
         fs::write(self.path(name), text).unwrap();
     }
 
-    /// The names of all files in the folder.
+    /// Returns the sorted names of the files in the working directory.
     fn files(&self) -> Vec<String> {
         let name = |entry: fs::DirEntry| entry.file_name().into_string().unwrap();
         let entries = fs::read_dir(&self.dir).unwrap();

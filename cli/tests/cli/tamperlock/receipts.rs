@@ -1,4 +1,4 @@
-//! `--receipt` of writes, `tamperlock receipt`, and `tamperlock verify --receipt`.
+//! Tests writes with `--receipt`, `tamperlock receipt` and `tamperlock verify --receipt`.
 
 use super::Bed;
 use mareedb_api::ErrorCode;
@@ -8,14 +8,14 @@ use std::os::unix::fs::PermissionsExt;
 const VERIFY: &str = "tamperlock verify --receipt r";
 const OFFLINE: &str = "tamperlock verify --receipt r --offline";
 
-/// Its branch for failure puts `b`, deletes `a`, and does two things that write nothing.
+/// A transaction whose failure branch puts `b`, deletes `a`, and has two operations that write nothing.
 const TXN: &str = r#"{
     "compare": [{"key": "a", "target": "version", "op": "==", "value": 9}],
     "success": [{"put": {"key": "not", "value": "taken"}}],
     "failure": [{"get": {"key": "a"}}, {"put": {"key": "b", "value": "2"}}, {"delete": {"key": "absent"}}, {"delete": {"key": "a"}}]
 }"#;
 
-/// With the receipt `r` of entry 300.
+/// Creates a fixture with a receipt file `r` for entry 300.
 fn with_receipt() -> Bed {
     let bed = Bed::new(300);
     let (out, _) = bed.run("put order bell --receipt r", 0);
@@ -37,11 +37,11 @@ fn a_receipt_is_verified_online_and_offline() {
 
     bed.ledger().rewrite(300);
     bed.says(VERIFY, 12, &["history was rewritten", "Keep r"]);
-    // Nobody listens on port 1.
+    // Nothing listens on port 1.
     bed.endpoint = "127.0.0.1:1".into();
-    bed.says(OFFLINE, 0, &[claim, "today's history was not looked at"]);
+    bed.says(OFFLINE, 0, &[claim, "the current history was not checked"]);
     bed.write("r", &bed.read("r").replace("YmVsbA==", "YmFsbA=="));
-    bed.says(OFFLINE, 12, &["not written exactly these keys and values"]);
+    bed.says(OFFLINE, 12, &["did not write exactly these keys and values"]);
 }
 
 #[test]
@@ -71,10 +71,10 @@ fn a_write_whose_receipt_fails_is_said_to_have_succeeded() {
 
     bed.ledger().refusal = None;
     bed.ledger().falsifies = true;
-    bed.says("put a 2 --receipt r", 12, &["write succeeded", "not written exactly"]);
+    bed.says("put a 2 --receipt r", 12, &["write succeeded", "did not write exactly"]);
     bed.ledger().falsifies = false;
     bed.ledger().garbles = true;
-    bed.says("put a 3 --receipt r", 12, &["write succeeded", "another root"]);
+    bed.says("put a 3 --receipt r", 12, &["write succeeded", "a different root"]);
     assert_eq!(bed.files(), [""; 0]);
 
     bed.ledger().garbles = false;
@@ -85,9 +85,9 @@ fn a_write_whose_receipt_fails_is_said_to_have_succeeded() {
 fn nothing_is_written_if_the_receipt_has_no_place() {
     let bed = Bed::new(0);
     bed.write("r", "an earlier receipt");
-    bed.says("put a 1 --receipt r", 64, &["exists already"]);
-    bed.says("put a 1 --receipt new/", 64, &["no name of a file"]);
-    bed.says("del a --receipt no/r", 1, &["nothing was done"]);
+    bed.says("put a 1 --receipt r", 64, &["already exists"]);
+    bed.says("put a 1 --receipt new/", 64, &["not a valid file name"]);
+    bed.says("del a --receipt no/r", 1, &["nothing was changed"]);
     assert_eq!(bed.ledger().entries.len(), 0);
 }
 
@@ -100,12 +100,12 @@ fn an_earlier_write_is_found_by_key_or_by_revision() {
     }
     for (arguments, code, expected) in [
         ("--key c", 0, "entry 2:\n  put c = 3"),
-        ("--revision 1002", 0, "does not say what it wrote"),
+        ("--revision 1002", 0, "does not include the written data"),
         ("--key a --revision 1000", 0, "entry 0:\n  put a = 1"),
         ("--key b --key a --key b", 0, "  del a\n  put b = 2\nSaved"),
-        ("--key b", 13, "name each key"),
-        ("--key a", 1, "name its --revision"),
-        ("--key b --revision 1002", 1, "has not written 'b'"),
+        ("--key b", 13, "specify every key"),
+        ("--key a", 1, "specify its --revision"),
+        ("--key b --revision 1002", 1, "did not write 'b'"),
     ] {
         bed.says(&format!("tamperlock receipt r {arguments}"), code, &[expected]);
         if code == 0 {
@@ -121,7 +121,7 @@ fn a_later_receipt_outlasts_pruning() {
     bed.run("tamperlock receipt later --key order", 0);
     bed.ledger().grow(300);
     bed.ledger().oldest_leaf = 768;
-    bed.says(VERIFY, 10, &["the newest 45", "among those NOT CHECKED"]);
+    bed.says(VERIFY, 10, &["the newest 45", "NOT CHECKED against the current history"]);
     assert_eq!(bed.json(VERIFY, 10)["receipts"][0]["is_in_checkpoint"], false);
     let later = bed.json("tamperlock verify --receipt later", 10);
     assert_eq!(later["receipts"][0]["is_in_checkpoint"], true);
@@ -136,7 +136,7 @@ fn a_pruned_receipt_needs_the_signatures_of_the_pinned_keys() {
     bed.run(&format!("{VERIFY} --since c"), 10);
     bed.ledger().set_members(&[7, 8, 9]);
     bed.run("tamperlock checkpoint others", 0);
-    bed.says(&format!("{VERIFY} --since others"), 13, &["It is forged"]);
+    bed.says(&format!("{VERIFY} --since others"), 13, &["The receipt is forged"]);
 }
 
 #[test]
@@ -144,9 +144,9 @@ fn the_keys_of_since_count_for_a_receipt() {
     let bed = with_receipt();
     bed.run("tamperlock checkpoint c", 0);
     let (online, offline) = (format!("{VERIFY} --since c"), format!("{OFFLINE} --since c"));
-    bed.says(&offline, 0, &["a majority of those in c"]);
+    bed.says(&offline, 0, &["a majority of the keys pinned in c"]);
 
-    // It outlives the members that have signed it.
+    // The receipt remains verifiable after its signers have been replaced.
     for members in [[1, 2, 4], [1, 4, 5]] {
         bed.ledger().set_members(&members);
         bed.run("tamperlock verify --since c --save new", 0);
@@ -155,12 +155,12 @@ fn the_keys_of_since_count_for_a_receipt() {
     bed.run(VERIFY, 12);
     bed.run(&online, 0);
 
-    // Anybody can make one that holds in itself.
+    // Anyone can forge a self-consistent receipt.
     let forger = Bed::new(3);
     forger.ledger().set_members(&[7, 8, 9]);
     forger.run("put order organ --receipt r", 0);
     bed.write("r", &forger.read("r"));
-    bed.says(OFFLINE, 0, &["the receipt's own"]);
+    bed.says(OFFLINE, 0, &["from the receipt itself"]);
     bed.says(&offline, 12, &["only 0 of the 3 voters"]);
     bed.run(&online, 12);
 }
@@ -170,6 +170,6 @@ fn what_rest_answers_is_a_receipt_file_and_no_checkpoint_replaces_it() {
     let bed = Bed::new(10);
     let answer = bed.ledger().receipt(1007).unwrap();
     bed.write("r", &serde_json::to_string(&answer).unwrap());
-    bed.says(VERIFY, 0, &["Revision 1007 is entry 7. The receipt does not say"]);
-    bed.says("tamperlock verify --since r --save r", 64, &["exists already"]);
+    bed.says(VERIFY, 0, &["Revision 1007 is entry 7. The receipt does not include"]);
+    bed.says("tamperlock verify --since r --save r", 64, &["already exists"]);
 }

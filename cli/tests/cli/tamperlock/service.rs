@@ -11,7 +11,7 @@ use tonic::transport::Server;
 use tonic::transport::server::TcpIncoming;
 use tonic::{Request, Response, Status};
 
-/// The size of the chain at each seal that is asked for.
+/// The chain size reported for every requested seal.
 pub const SEAL_SIZE: u64 = 50;
 
 type Answer<T> = Result<Response<T>, Status>;
@@ -21,12 +21,12 @@ type Answer<T> = Result<Response<T>, Status>;
 pub struct Node(Arc<Mutex<Ledger>>);
 
 impl Node {
-    /// What it knows.
+    /// Locks and returns the node's state.
     pub fn ledger(&self) -> MutexGuard<'_, Ledger> {
         self.0.lock().unwrap()
     }
 
-    /// Starts it on its own thread, and returns its endpoint.
+    /// Starts the server on its own thread, and returns its endpoint.
     pub fn serve(&self) -> String {
         let (listener, endpoint) = crate::fake::listen();
         listener.set_nonblocking(true).unwrap();
@@ -50,7 +50,7 @@ fn written(key: &[u8], value: Option<&[u8]>) -> Written {
 }
 
 fn not_asked<T>() -> Answer<T> {
-    Err(Status::unimplemented("not asked in these tests"))
+    Err(Status::unimplemented("not used by these tests"))
 }
 
 #[tonic::async_trait]
@@ -58,29 +58,29 @@ impl Kv for Node {
     type WatchStream = BoxStream<v1::WatchResponse>;
 
     async fn watch(&self, _request: Request<v1::WatchRequest>) -> Result<Response<Self::WatchStream>, Status> {
-        Err(Status::unimplemented("not asked in these tests"))
+        Err(Status::unimplemented("not used by these tests"))
     }
 
     async fn count(&self, _request: Request<v1::RangeRequest>) -> Result<Response<v1::CountResponse>, Status> {
-        Err(Status::unimplemented("not asked in these tests"))
+        Err(Status::unimplemented("not used by these tests"))
     }
 
     async fn delete_range(
         &self,
         _request: Request<v1::DeleteRangeRequest>,
     ) -> Result<Response<v1::DeleteRangeResponse>, Status> {
-        Err(Status::unimplemented("not asked in these tests"))
+        Err(Status::unimplemented("not used by these tests"))
     }
 
     async fn versions(&self, _request: Request<v1::VersionsRequest>) -> Result<Response<v1::VersionsResponse>, Status> {
-        Err(Status::unimplemented("not asked in these tests"))
+        Err(Status::unimplemented("not used by these tests"))
     }
 
     async fn retention(
         &self,
         _request: Request<v1::RetentionRequest>,
     ) -> Result<Response<v1::RetentionResponse>, Status> {
-        Err(Status::unimplemented("not asked in these tests"))
+        Err(Status::unimplemented("not used by these tests"))
     }
 
     async fn put(&self, request: Request<v1::PutRequest>) -> Answer<v1::PutResponse> {
@@ -109,7 +109,7 @@ impl Kv for Node {
         not_asked()
     }
 
-    /// Each comparison fails, and each read finds nothing.
+    /// Runs a transaction in which every comparison fails and every read finds nothing.
     async fn txn(&self, request: Request<v1::TxnRequest>) -> Answer<v1::TxnResponse> {
         let (txn, mut ledger) = (request.into_inner(), self.ledger());
         let succeeded = txn.compare.is_empty();

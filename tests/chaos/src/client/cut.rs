@@ -1,4 +1,5 @@
-//! Uploads that end early: all of the value is sent, but not the end of the request, as when a client dies. It may never be read (BODY-1).
+//! Truncated uploads, as sent by a client that crashes. The whole value is sent, but the request is never completed.
+//! The value must never become visible (BODY-1).
 
 use super::{TIMEOUT_MS, Target};
 use mareedb_api::rest::encode_key;
@@ -14,17 +15,17 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 
 #[derive(Clone, Copy, Debug)]
 enum Upload {
-    /// HTTP/1.1 whose connection ends before its content-length.
+    /// An HTTP/1.1 request whose connection closes before `content-length` bytes are sent.
     Length,
-    /// HTTP/1.1 with chunks, of which the last one is missing.
+    /// A chunked HTTP/1.1 request without the final chunk.
     Chunks,
-    /// REST over HTTP/2, without the end of the stream.
+    /// A REST request over HTTP/2 without END_STREAM.
     Rest,
-    /// gRPC: a whole message, without the end of the stream.
+    /// A complete gRPC message without END_STREAM.
     Grpc,
 }
 
-/// Sends a put to a node and ends it early. It is never complete, whatever happens to the connection.
+/// Sends a truncated put to a node. The request is never completed, whatever happens to the connection.
 pub(super) async fn put(target: Target, key: &str, value: &str, random: &mut Random) {
     let upload = *random.pick(&[Upload::Length, Upload::Chunks, Upload::Rest, Upload::Grpc]);
     let addr = match upload {
@@ -42,16 +43,16 @@ pub(super) async fn put(target: Target, key: &str, value: &str, random: &mut Ran
     };
     let end = match upload {
         Upload::Length | Upload::Chunks => Vec::new(),
-        // Reset with NO_ERROR or CANCEL, or nothing but the end of the connection.
+        // Reset the stream with NO_ERROR or CANCEL, or just close the connection.
         Upload::Rest | Upload::Grpc => match random.below(3) {
             0 => frame(RST_STREAM, 0, 1, &[0, 0, 0, 0]),
             1 => frame(RST_STREAM, 0, 1, &[0, 0, 0, 8]),
             _ => Vec::new(),
         },
     };
-    // The end comes before the node reads the value, meanwhile, or afterwards.
+    // A random delay aborts the upload before, while or after the node reads the value.
     let pause = Duration::from_millis(random.below(20));
-    // If this fails, the put was not sent.
+    // An error only means that the put was not sent.
     let _ = send(addr, &start, pause, &end).await;
 }
 
@@ -70,7 +71,7 @@ fn path(key: &str) -> String {
     format!("/v1/kv/{key}?timeout_ms={TIMEOUT_MS}")
 }
 
-/// The value of the header `authorization`; `None`: the cluster has no users.
+/// Returns the value of the `authorization` header, or `None` if the cluster has no users.
 fn authorization(addr: SocketAddr) -> Option<String> {
     Some(mareedb_testbed::tls::security(addr).authorization()?.to_str().ok()?.to_owned())
 }
@@ -87,7 +88,7 @@ const RST_STREAM: u8 = 3;
 const SETTINGS: u8 = 4;
 const END_HEADERS: u8 = 4;
 
-/// The beginning of a connection: a request with these headers and this part of its body.
+/// Encodes the start of an HTTP/2 connection, followed by a request with the given headers and partial body.
 fn http2(headers: &[u8], body: &[u8]) -> Vec<u8> {
     [
         b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n".to_vec(),
@@ -104,7 +105,8 @@ fn frame(kind: u8, flags: u8, stream: u8, payload: &[u8]) -> Vec<u8> {
     [&header[..], payload].concat()
 }
 
-/// Header fields in HPACK, without the dynamic table and Huffman coding: the name or a reference to it, then the value.
+/// Encodes header fields in HPACK, without the dynamic table or Huffman coding. Each field is a literal or indexed name
+/// followed by the value.
 fn fields(addr: SocketAddr, fields: &[(&[u8], &str)]) -> Vec<u8> {
     // :scheme http
     let mut block = vec![0x86];
@@ -141,7 +143,7 @@ fn grpc_headers(addr: SocketAddr) -> Vec<u8> {
     )
 }
 
-/// A put as gRPC carries it: not compressed, its length, itself.
+/// Encodes a put as an uncompressed, length-prefixed gRPC message.
 fn message(key: &str, value: &str) -> Vec<u8> {
     let request = PutRequest {
         key: key.to_owned().into(),

@@ -9,7 +9,7 @@ use mareedb_history::Consistency;
 use std::net::SocketAddr;
 use std::time::Duration;
 
-/// A connection to one node, opened when it is needed.
+/// A connection to one node, opened on first use.
 pub(super) struct Connection {
     addr: SocketAddr,
     client: Option<KvClient<Channel>>,
@@ -20,7 +20,7 @@ impl Connection {
         Connection { addr, client: None }
     }
 
-    /// Sends one request once.
+    /// Sends a request without retrying.
     pub(super) async fn send(&mut self, request: &Request, key: Option<&str>) -> Result<Reply, Failure> {
         let client = self.client().await?;
         let answer = tokio::time::timeout(ANSWER_TIMEOUT, call(client, request, key)).await;
@@ -29,13 +29,13 @@ impl Connection {
             Ok(Err(status)) => status,
             Err(_) => {
                 self.client = None;
-                return Err(Failure::Unknown("no answer in time".to_owned()));
+                return Err(Failure::Unknown("request timed out".to_owned()));
             }
         };
         match ApiError::from_status(&status) {
             Some(error) => Err(Failure::of(error.code)),
             None if status.code() == tonic::Code::DataLoss => Err(Failure::Unreadable(status.message().to_owned())),
-            // This channel would reconnect by itself, and hide whether the next request was sent.
+            // Drop the channel: it would reconnect automatically and hide whether the next request was sent.
             None => {
                 self.client = None;
                 Err(Failure::Unknown(format!("{:?}: {}", status.code(), status.message())))
@@ -46,7 +46,7 @@ impl Connection {
     async fn client(&mut self) -> Result<&mut KvClient<Channel>, Failure> {
         if self.client.is_none() {
             let unconnected =
-                |why: &dyn std::fmt::Display| Failure::NoEffect(format!("not connected: {}: {why}", self.addr));
+                |why: &dyn std::fmt::Display| Failure::NoEffect(format!("cannot connect to {}: {why}", self.addr));
             let (security, endpoint) = (mareedb_testbed::tls::security(self.addr), self.addr.to_string());
             let connecting = security.connect(&endpoint, |endpoint| endpoint.connect_timeout(Duration::from_secs(1)));
             let channel = tokio::time::timeout(ANSWER_TIMEOUT, connecting)
@@ -55,7 +55,7 @@ impl Connection {
                 .map_err(|error| unconnected(&error))?;
             self.client = Some(KvClient::new(channel));
         }
-        Ok(self.client.as_mut().expect("set above"))
+        Ok(self.client.as_mut().expect("the client was created above"))
     }
 }
 
@@ -145,7 +145,7 @@ async fn call(client: &mut KvClient<Channel>, request: &Request, key: Option<&st
     }
 }
 
-/// The fields `consistency`, `max_staleness_ms` and `revision` of a read.
+/// Returns the `consistency`, `max_staleness_ms` and `revision` fields for a read.
 fn freshness(consistency: Consistency) -> (i32, u64, u64) {
     let linearizable = v1::Consistency::Linearizable.into();
     match consistency {
@@ -178,7 +178,7 @@ fn operation(step: Step) -> v1::Op {
 fn item(item: v1::Item) -> Result<Item, tonic::Status> {
     let text = |bytes: Bytes| {
         String::from_utf8(bytes.into())
-            .map_err(|error| tonic::Status::data_loss(format!("not what was written: {error}")))
+            .map_err(|error| tonic::Status::data_loss(format!("corrupt key or value: {error}")))
     };
     Ok(Item { key: text(item.key)?, value: text(item.value)?, revision: item.mod_revision, version: item.version })
 }

@@ -14,31 +14,31 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-/// `timeout_ms` of each request.
+/// The `timeout_ms` parameter of each request.
 pub const TIMEOUT_MS: u64 = 1500;
-/// Longest wait for an answer; a stopped node sends none.
+/// Client-side timeout, which is needed because a stopped node never responds.
 pub const ANSWER_TIMEOUT: Duration = Duration::from_millis(2200);
 /// Time after which no further attempt is started.
 const RETRY_LIMIT: Duration = Duration::from_millis(3500);
 const ATTEMPTS: u32 = 4;
 
-/// A key as it was read.
+/// A key-value pair returned by a read.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Item {
     /// The key.
     pub key: String,
-    /// Its value.
+    /// The value.
     pub value: String,
-    /// Revision of its last write.
+    /// The revision of the key's last write.
     pub revision: u64,
-    /// Writes since its creation; 0: the API did not return it.
+    /// The number of writes since the key was created, or 0 if the API does not return it.
     pub version: u64,
 }
 
 /// Precondition of a put.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Condition {
-    /// There is none.
+    /// The put is unconditional.
     None,
     /// The key is absent.
     Absent,
@@ -46,12 +46,12 @@ pub enum Condition {
     Revision(u64),
 }
 
-/// A comparison of a transaction.
+/// A comparison in a transaction.
 #[derive(Clone, Debug)]
 pub enum Compare {
     /// The key has this value.
     Value(String, String),
-    /// The key has this mod_revision; 0: it is absent.
+    /// The key has this mod_revision. A revision of 0 means that the key is absent.
     Revision(String, u64),
 }
 
@@ -69,25 +69,25 @@ pub enum Step {
 /// A request.
 #[derive(Clone, Debug)]
 pub enum Request {
-    /// Writes a key; answered with [`Reply::Written`].
+    /// Writes a key. The response is [`Reply::Written`].
     Put(String, String, Condition),
-    /// Reads a key; answered with [`Reply::Items`] of one item or none.
+    /// Reads a key. The response is [`Reply::Items`] with at most one item.
     Get {
         /// The key.
         key: String,
-        /// How fresh the answer must be.
+        /// The consistency level of the read.
         consistency: Consistency,
     },
-    /// Deletes a key; answered with [`Reply::Deleted`].
+    /// Deletes a key. The response is [`Reply::Deleted`].
     Delete(String),
-    /// Reads all keys with a prefix; answered with [`Reply::Items`].
+    /// Reads all keys with a prefix. The response is [`Reply::Items`].
     Range {
         /// The prefix.
         prefix: String,
-        /// How fresh the answer must be.
+        /// The consistency level of the read.
         consistency: Consistency,
     },
-    /// A transaction that does nothing if a comparison fails; answered with [`Reply::Done`].
+    /// Runs a transaction that does nothing if a comparison fails. The response is [`Reply::Txn`].
     Txn(Vec<Compare>, Vec<Step>),
 }
 
@@ -101,36 +101,36 @@ impl Request {
     }
 }
 
-/// An answer.
+/// A successful response.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Reply {
-    /// A put was done, at this revision.
+    /// A put was applied at this revision.
     Written(u64),
     /// Whether the key existed, and the revision of its deletion.
     Deleted(bool, Option<u64>),
     /// The keys that were read.
     Items(Vec<Item>),
-    /// A transaction was done.
+    /// The result of a transaction.
     Done {
-        /// Whether all comparisons held.
+        /// Whether all comparisons succeeded.
         succeeded: bool,
         /// The transaction's revision.
         revision: u64,
-        /// For each step: what a get has read, `None` for others.
+        /// One entry per step: the item that a get returned, or `None` for other steps.
         read: Vec<Option<Item>>,
     },
 }
 
-/// Why a request has no reply.
+/// The reason why a request failed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Failure {
-    /// It had no effect and will have none: an error code, or there was no connection.
+    /// The request had no effect and never will. Contains the error code or the connection error.
     NoEffect(String),
-    /// It may have had an effect, or may still have one.
+    /// The request may have taken effect, or may still take effect.
     Unknown(String),
     /// The node refused the connection.
     Refused,
-    /// The answer does not have the form that the API promises.
+    /// The response does not conform to the API.
     Unreadable(String),
 }
 
@@ -156,9 +156,9 @@ pub enum Api {
 /// A node's addresses.
 #[derive(Clone, Copy, Debug)]
 pub struct Target {
-    /// Address of its REST API.
+    /// The address of the REST API.
     pub rest: SocketAddr,
-    /// Address of its gRPC API.
+    /// The address of the gRPC API.
     pub grpc: SocketAddr,
 }
 
@@ -167,9 +167,9 @@ enum Connection {
     Grpc(Box<grpc::Connection>),
 }
 
-/// A client of all nodes, with one connection at a time.
+/// A client that can use any node, over one connection at a time.
 pub struct Client {
-    /// Its number, which is also its process in the history.
+    /// The client's number, which is also its process id in the history.
     pub number: u64,
     targets: Arc<Vec<Target>>,
     home: usize,
@@ -178,13 +178,13 @@ pub struct Client {
     connection: Connection,
     acks: Arc<AckLog>,
     random: Random,
-    /// Prefix of its idempotency keys, unique to the round.
+    /// The prefix of the client's idempotency keys, unique to the round.
     label: String,
     keys_used: u64,
 }
 
 impl Client {
-    /// A client that sends each request to `targets[home]` first.
+    /// Creates a client that sends each request to `targets[home]` first.
     pub fn new(
         number: u64,
         api: Api,
@@ -208,20 +208,20 @@ impl Client {
         }
     }
 
-    /// Index of the node to which it sends each request first.
+    /// Returns the index of the node that the client tries first.
     pub fn home(&self) -> usize {
         self.home
     }
 
-    /// Reports an answer with the right form and a wrong content.
+    /// Reports a response that could be decoded but has invalid content.
     pub fn report_unreadable(&self, what: String) {
         self.acks.record_unreadable(what);
     }
 
-    /// Sends a request to its home node only, until that answers.
+    /// Sends a request to the home node only, and retries until it succeeds.
     ///
     /// # Errors
-    /// It does not within `limit`: the last failure.
+    /// Returns the last failure if no attempt succeeds within `limit`.
     pub async fn send_home(&mut self, request: &Request, limit: Duration) -> Result<Reply, Failure> {
         let began = Instant::now();
         self.connect_to(self.home);
@@ -238,7 +238,7 @@ impl Client {
     /// Sends a request. Reads and `keyed` writes, which have an idempotency key, are retried on other nodes.
     ///
     /// # Errors
-    /// See [`Failure`].
+    /// Returns a [`Failure`] that indicates whether the request may have taken effect.
     pub async fn send(&mut self, request: &Request, keyed: bool) -> Result<Reply, Failure> {
         let key = (keyed && !request.is_read()).then(|| {
             self.keys_used += 1;
@@ -261,13 +261,13 @@ impl Client {
             };
             let no_effect = match failure {
                 Failure::Refused | Failure::Unreadable(_) => {
-                    unreachable!("`attempt` turns these into others")
+                    unreachable!("`attempt` converts these failures to other variants")
                 }
                 Failure::Unknown(why) => {
                     unknown = Some(why);
                     false
                 }
-                // This outcome is kept with the idempotency key: an attempt that is still under way gets the same.
+                // This outcome is stored with the idempotency key, so an attempt that is still in flight also fails.
                 Failure::NoEffect(code) if code == ErrorCode::PreconditionFailed.as_str() => {
                     return Err(Failure::NoEffect(code));
                 }
@@ -282,16 +282,16 @@ impl Client {
             }
             let others = self.targets.len() as u64 - 1;
             if others > 0 {
-                let step = 1 + usize::try_from(self.random.below(others)).expect("few nodes");
+                let step = 1 + usize::try_from(self.random.below(others)).expect("a node index fits in usize");
                 self.connect_to((self.at + step) % self.targets.len());
             }
-            // Otherwise an election would cost a hundred attempts.
+            // Back off, or a single election would cause about a hundred attempts.
             tokio::time::sleep(Duration::from_millis(self.random.between((5, 60)))).await;
         }
-        Err(Failure::Unknown(unknown.unwrap_or_else(|| "given up".to_owned())))
+        Err(Failure::Unknown(unknown.unwrap_or_else(|| "retries exhausted".to_owned())))
     }
 
-    /// Starts a put through its home node, and ends the upload early.
+    /// Starts a put on the home node and aborts the upload.
     pub async fn put_and_cut(&mut self, key: &str, value: &str) {
         let home = self.targets[self.home];
         cut::put(home, key, value, &mut self.random).await;
@@ -304,7 +304,7 @@ impl Client {
         }
     }
 
-    /// Sends a request once, and records refused connections and unreadable answers, which can be violations.
+    /// Sends a request once. Records refused connections and malformed responses, which can be violations.
     async fn attempt(&mut self, request: &Request, key: Option<&str>) -> Result<Reply, Failure> {
         let answer = match &mut self.connection {
             Connection::Rest(client) => rest::send(client, request, key).await,
@@ -313,11 +313,11 @@ impl Client {
         answer.map_err(|failure| match failure {
             Failure::Refused => {
                 self.acks.record_refusal(self.at);
-                Failure::NoEffect("nobody listens".to_owned())
+                Failure::NoEffect("connection refused".to_owned())
             }
             Failure::Unreadable(why) => {
                 self.acks.record_unreadable(format!("{request:?}: {why}"));
-                Failure::Unknown(format!("unreadable: {why}"))
+                Failure::Unknown(format!("malformed response: {why}"))
             }
             other => other,
         })

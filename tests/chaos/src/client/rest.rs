@@ -11,7 +11,7 @@ use mareedb_testbed::http::{Client, RequestError, Response};
 use serde::de::DeserializeOwned;
 use std::io::ErrorKind;
 
-/// Sends one request once.
+/// Sends a request without retrying.
 pub(super) async fn send(client: &mut Client, request: &Request, key: Option<&str>) -> Result<Reply, Failure> {
     let mut headers: Vec<(&str, String)> = Vec::new();
     if let Some(key) = key {
@@ -62,7 +62,7 @@ pub(super) async fn send(client: &mut Client, request: &Request, key: Option<&st
             let done: rest::DeleteAnswer = parse(&response)?;
             Ok(Reply::Deleted(done.deleted, done.revision.map(|at| at.0)))
         }
-        Request::Range { .. } => unreachable!("answered above"),
+        Request::Range { .. } => unreachable!("ranges are handled above"),
         Request::Txn(..) => {
             let done: rest::TxnAnswer = parse(&response)?;
             let read = done.results.into_iter().map(|result| match result {
@@ -74,7 +74,7 @@ pub(super) async fn send(client: &mut Client, request: &Request, key: Option<&st
     }
 }
 
-/// Reads all pages of a range; the token makes the later ones show the same revision as the first.
+/// Reads all pages of a range. The page token pins later pages to the revision of the first.
 async fn range(client: &mut Client, prefix: &str, consistency: Consistency) -> Result<Reply, Failure> {
     let mut items = Vec::new();
     let mut token = String::new();
@@ -96,7 +96,7 @@ async fn range(client: &mut Client, prefix: &str, consistency: Consistency) -> R
     }
 }
 
-/// The parameter of a read.
+/// Returns the query parameter that selects a read's consistency level.
 fn freshness(consistency: Consistency) -> String {
     match consistency {
         Consistency::Linearizable => String::new(),
@@ -132,13 +132,13 @@ fn to_item(item: rest::Item) -> Item {
     Item { key: item.key, value: item.value, revision: item.mod_revision.0, version: item.version }
 }
 
-/// The item in a response to `GET /v1/kv/{key}`, which does not have the version.
+/// Parses the response to `GET /v1/kv/{key}`, which does not include the version.
 fn value_item(key: &str, response: &Response) -> Result<Item, Failure> {
     let revision = response
         .headers
         .get(REVISION_HEADER)
         .and_then(|value| value.to_str().ok()?.parse().ok())
-        .ok_or_else(|| unreadable("no revision in the answer"))?;
+        .ok_or_else(|| unreadable("the response has no revision"))?;
     Ok(Item {
         key: key.to_owned(),
         value: String::from_utf8(response.body.to_vec()).map_err(unreadable)?,
@@ -150,7 +150,7 @@ fn value_item(key: &str, response: &Response) -> Result<Item, Failure> {
 fn no_response(error: RequestError) -> Failure {
     match error {
         RequestError::Connect(error) if error.kind() == ErrorKind::ConnectionRefused => Failure::Refused,
-        RequestError::Connect(error) => Failure::NoEffect(format!("not connected: {error}")),
+        RequestError::Connect(error) => Failure::NoEffect(format!("cannot connect: {error}")),
         other => Failure::Unknown(other.to_string()),
     }
 }

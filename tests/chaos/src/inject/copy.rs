@@ -1,4 +1,5 @@
-//! A copy of a node's data, as for a move to another disk: in two passes, the first while the node runs.
+//! Copies a node's data as an operator would when moving it to another disk: in two passes, the first while the node is
+//! running.
 
 use super::ActiveFault;
 use super::data::{empty, move_all};
@@ -12,9 +13,9 @@ use std::time::{Duration, Instant};
 use tokio::task::block_in_place;
 
 const REFUSAL_LIMIT: Duration = Duration::from_secs(20);
-/// With this many log batches, a segment has acknowledged ones.
+/// A segment with at least this many log batches contains acknowledged batches.
 const BATCHES_MIN: usize = 16;
-/// Begins a log batch, at a multiple of [`BLOCK`]; the segment's number follows (docs/formats/log.md).
+/// The magic bytes that start a log batch at a multiple of [`BLOCK`]. The segment number follows (docs/formats/log.md).
 const MAGIC: &[u8; 8] = b"MAREEUNT";
 const BLOCK: usize = 4096;
 
@@ -39,7 +40,7 @@ impl ActiveFault<'_> {
         let done = match block_in_place(|| copy_dir(&data, &copy).and_then(|()| remove_part(&copy, missing))) {
             Ok(Missing::Nothing) => {
                 let moved = block_in_place(|| empty(&data) && move_all(&copy, &data, &files));
-                moved.then_some(()).ok_or("it cannot be moved".to_owned())
+                moved.then_some(()).ok_or("cannot move the copy into the data directory".to_owned())
             }
             Ok(missing) => {
                 let node = cluster.node(at).isolated_copy(&copy);
@@ -58,7 +59,7 @@ impl ActiveFault<'_> {
         if let Err(why) = done {
             cluster.report_violation("RUNNER", format!("{}: {why}", copy.display()));
         }
-        // It fails if the copy was moved.
+        // Removal can fail if the copy was moved.
         let _ = block_in_place(|| fs::remove_dir_all(&copy));
         cluster.release(at);
         self.await_serving(&[at]).await;
@@ -66,20 +67,21 @@ impl ActiveFault<'_> {
     }
 }
 
-/// Copies files while the node creates and deletes some.
+/// Copies a directory while the running node creates and deletes files in it.
 fn first_pass(from: &Path, to: &Path) {
     for entry in fs::read_dir(from).into_iter().flatten().flatten() {
         let (path, target) = (entry.path(), to.join(entry.file_name()));
         if path.is_dir() {
             first_pass(&path, &target);
         } else if fs::create_dir_all(to).is_ok() {
-            // The file may be deleted meanwhile: the second pass copies what is needed.
+            // The node may delete the file concurrently. The second pass copies everything that is needed.
             let _ = fs::copy(path, target);
         }
     }
 }
 
-/// Removes a part of a copy, and returns it: [`Missing::Nothing`] if the last segment has too few batches.
+/// Removes a part of a copy and returns which part was removed. Returns [`Missing::Nothing`] if the last segment has
+/// too few batches.
 fn remove_part(copy: &Path, missing: Missing) -> io::Result<Missing> {
     match missing {
         Missing::Nothing => {}
@@ -113,7 +115,7 @@ fn number(segment: &Path) -> Option<u64> {
     name.strip_prefix("segment-")?.parse().ok()
 }
 
-/// Log batches of a segment, without those of an earlier one in the same file.
+/// Counts the log batches of a segment, ignoring those left over from an earlier use of the file.
 fn count_batches(segment: &Path) -> io::Result<usize> {
     let number = number(segment).unwrap_or_default().to_le_bytes();
     let bytes = fs::read(segment)?;
@@ -121,7 +123,8 @@ fn count_batches(segment: &Path) -> io::Result<usize> {
     Ok(bytes.chunks_exact(BLOCK).filter(is_batch).count())
 }
 
-/// Starts a node on an incomplete copy: it has to refuse it with the right exit code, or to restore the state from a complete log.
+/// Starts a node on an incomplete copy. The node must either reject the copy with the expected exit code, or rebuild
+/// its state from a complete log.
 async fn check_refused(mut node: Node, missing: Missing) -> Result<(), String> {
     let code = match missing {
         Missing::State => 82,
@@ -133,12 +136,12 @@ async fn check_refused(mut node: Node, missing: Missing) -> Result<(), String> {
     while node.is_running() && !complete && Instant::now() < end {
         tokio::time::sleep(Duration::from_millis(50)).await;
         let log = fs::read_to_string(&node.log).unwrap_or_default();
-        complete = missing == Missing::State && log.contains("the log has all of it");
+        complete = missing == Missing::State && log.contains("the log, which has all entries");
     }
     let log = fs::read_to_string(&node.log).unwrap_or_default();
     let _ = node.kill9();
     if complete || log.contains(&format!("exit code {code}")) {
         return Ok(());
     }
-    Err(format!("{} that lacks {missing:?} is not refused with {code}: {}", node.name, node.log_tail()))
+    Err(format!("{} did not reject a copy without {missing:?} with exit code {code}: {}", node.name, node.log_tail()))
 }

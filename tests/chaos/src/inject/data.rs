@@ -1,4 +1,4 @@
-//! A node that is started without its data must be refused: it has lost its votes and log entries.
+//! Starts a node without its data. The cluster must reject it, because it has lost its votes and log entries.
 
 use super::ActiveFault;
 use crate::cluster::FilesGuard;
@@ -18,7 +18,7 @@ impl ActiveFault<'_> {
         let data = cluster.node(at).data.clone();
         let aside: PathBuf = data.with_extension("aside");
         self.stop_and_hold_down(Signal::SIGKILL).await;
-        // Blocking, since another fault may have frozen the file system.
+        // This can block, because another fault may have frozen the file system.
         if !block_in_place(|| fs::create_dir_all(&aside).is_ok() && move_all(&data, &aside, &files)) {
             cluster.report_violation("RUNNER", format!("{} cannot be emptied", data.display()));
         }
@@ -31,14 +31,14 @@ impl ActiveFault<'_> {
             refused = status.is_some_and(|status| status["state"] == "refused");
         }
         if !refused {
-            let why = format!("node{} came back without its data and was not refused", at + 1);
+            let why = format!("node{} restarted without its data and was not rejected", at + 1);
             cluster.report_violation("FORM-1", why);
         }
         self.wait_for_end().await;
         self.stop_and_hold_down(Signal::SIGKILL).await;
-        // First delete the files that it has created meanwhile.
+        // First delete the files that the empty node created.
         if !block_in_place(|| empty(&data) && move_all(&aside, &data, &files)) {
-            cluster.report_violation("RUNNER", format!("{} cannot be brought back", data.display()));
+            cluster.report_violation("RUNNER", format!("{} cannot be restored", data.display()));
         }
         cluster.release(at);
         self.await_serving(&[at]).await;
@@ -54,7 +54,7 @@ pub(super) fn empty(dir: &Path) -> bool {
     })
 }
 
-/// Moves everything in a directory but `lost+found`. Returns whether that succeeded.
+/// Moves everything in a directory except `lost+found`. Returns whether that succeeded.
 pub(super) fn move_all(from: &Path, to: &Path, _: &FilesGuard<'_>) -> bool {
     fs::read_dir(from).into_iter().flatten().flatten().all(|entry| {
         let (path, target) = (entry.path(), to.join(entry.file_name()));
@@ -64,7 +64,7 @@ pub(super) fn move_all(from: &Path, to: &Path, _: &FilesGuard<'_>) -> bool {
         let copied = if path.is_dir() {
             crate::cluster::copy_dir(&path, &target).and_then(|()| fs::remove_dir_all(&path))
         } else if !path.is_file() {
-            // The socket that a killed node has left cannot be copied to another file system.
+            // A socket left behind by a killed node cannot be copied to another file system.
             fs::remove_file(&path)
         } else {
             fs::copy(&path, &target).and_then(|_| fs::remove_file(&path))

@@ -1,16 +1,16 @@
-//! Faults of a node's disk: its file system is frozen or full.
+//! Disk faults, which freeze or fill a node's file system.
 
 use super::ActiveFault;
 use std::time::Duration;
 
 impl ActiveFault<'_> {
-    /// Freezes the file system for a while.
+    /// Freezes the file system for the duration of the fault.
     pub(super) async fn stall_disk(&self) -> Option<u64> {
         let disk = self.cluster.disk(self.node)?;
-        // Blocking, since it waits for the writes that are under way.
+        // Freezing blocks until the writes in flight have completed.
         tokio::task::block_in_place(|| disk.freeze()).ok()?;
         self.wait_for_end().await;
-        // It fails if another fault has thawed it.
+        // Thawing fails if another fault has already thawed the file system.
         let _ = tokio::task::block_in_place(|| disk.thaw());
         Some(Self::node_bit(self.node))
     }
@@ -28,7 +28,7 @@ impl ActiveFault<'_> {
         Some(Self::node_bit(self.node))
     }
 
-    /// Fills the disk, or nearly.
+    /// Fills the disk completely or almost completely.
     pub(super) async fn fill_disk(&mut self) -> Option<u64> {
         let disk = self.cluster.disk(self.node)?;
         let _files = self.cluster.try_lock_files(self.node)?;
@@ -37,7 +37,7 @@ impl ActiveFault<'_> {
             self.cluster.report_violation("RUNNER", format!("cannot fill a disk: {error}"));
         }
         self.wait_for_end().await;
-        // Blocking, since another fault may have frozen the file system.
+        // This can block, because another fault may have frozen the file system.
         tokio::task::block_in_place(|| disk.free());
         Some(Self::node_bit(self.node))
     }

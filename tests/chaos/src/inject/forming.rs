@@ -1,4 +1,5 @@
-//! Another cluster loses a member while it forms: once any node knows that it is formed, it has to serve without that member.
+//! Takes down a member of a separate cluster during bootstrap. Once any node knows that the cluster has formed, the
+//! cluster must serve requests without that member.
 
 use super::ActiveFault;
 use crate::judge::Finding;
@@ -10,23 +11,23 @@ use std::time::{Duration, Instant};
 use tokio::task::block_in_place;
 
 const MEMBERS: u8 = 3;
-/// Longest wait for formation, which may need the lost member.
+/// Maximum wait for the cluster to form, which may be impossible without the lost member.
 const FORMED_LIMIT: Duration = Duration::from_secs(5);
-/// Nodes that have found each other wait so long for more.
+/// Time for which nodes that have discovered each other wait for further nodes.
 const QUIET: Duration = Duration::from_secs(10);
 const SERVE_LIMIT: Duration = Duration::from_secs(20);
 const HEALTH_LIMIT: Duration = Duration::from_secs(60);
 
 impl ActiveFault<'_> {
-    /// Kills or stops a member: after the fault's duration, or as soon as the others know that the cluster is formed. `discovers`: the nodes
-    /// find each other by multicast DNS.
+    /// Kills or stops a member, either after the fault's duration or as soon as the other nodes know that the cluster
+    /// has formed. If `discovers` is set, the nodes find each other by multicast DNS.
     pub(super) async fn lose_while_forming(&mut self, killed: bool, discovers: bool) -> Option<u64> {
         let cluster = self.cluster;
         let _operator = cluster.operator.try_lock().ok()?;
         let lost = usize::try_from(self.random.below(MEMBERS.into())).ok()?;
         let dir = cluster.dir.join("forming");
         let addresses = Addresses::claim(MEMBERS);
-        // The directory of an earlier fault of this kind.
+        // Remove any directory left by an earlier fault of this kind.
         let _ = std::fs::remove_dir_all(&dir);
         let options = Options {
             server: cluster.server.clone(),
@@ -54,7 +55,7 @@ impl ActiveFault<'_> {
         let mut forming = match forming {
             Ok(forming) => forming,
             Err(why) => {
-                cluster.report_violation("RUNNER", format!("no cluster in {}: {why}", dir.display()));
+                cluster.report_violation("RUNNER", format!("cannot start a cluster in {}: {why}", dir.display()));
                 return None;
             }
         };
@@ -77,7 +78,7 @@ impl ActiveFault<'_> {
 }
 
 fn remove(dir: &Path) {
-    // The next fault of this kind tries again.
+    // If removal fails, the next fault of this kind retries it.
     let _ = std::fs::remove_dir_all(dir);
 }
 
@@ -86,7 +87,8 @@ fn others(forming: &Cluster, lost: usize) -> Vec<&Node> {
     nodes.filter(|(at, _)| *at != lost).map(|(_, node)| node).collect()
 }
 
-/// Checks that a formed cluster serves without the member, and that all are one cluster when it runs again.
+/// Checks that a formed cluster serves requests without the lost member, and that all nodes belong to one cluster once
+/// that member is back.
 async fn check_loss(forming: &mut Cluster, lost: usize, killed: bool) -> Result<(), Finding> {
     if killed {
         block_in_place(|| forming.nodes[lost].kill9()).map_err(Finding::runner)?;
@@ -103,20 +105,21 @@ async fn check_loss(forming: &mut Cluster, lost: usize, killed: bool) -> Result<
         signal_all(&forming.nodes[lost], Signal::SIGCONT);
     }
     let healthy = forming.await_healthy(HEALTH_LIMIT).await;
-    healthy.map_err(|why| Finding::new("LIVE-4", format!("a new cluster, all back: {why}")))?;
+    healthy.map_err(|why| Finding::new("LIVE-4", format!("the new cluster did not recover after its member returned: {why}")))?;
     let mut ids = Vec::new();
     for node in &forming.nodes {
         let status = node.get_json("/v1/cluster").await.unwrap_or_default();
         ids.push(status["cluster_id"].clone());
     }
     if ids.iter().any(|id| *id != ids[0]) {
-        let why = format!("nodes that were started together are in {ids:?}");
+        let why = format!("nodes that were started together belong to different clusters: {ids:?}");
         return Err(Finding::new("FORM-1", why));
     }
     Ok(())
 }
 
-/// The supervisor is stopped first and continued last, so that it misses no heartbeats.
+/// Signals all processes of a node. The supervisor is stopped first and resumed last, so that it sees no missed
+/// heartbeats.
 fn signal_all(node: &Node, signal: Signal) {
     if signal == Signal::SIGSTOP {
         node.signal(signal);
@@ -129,7 +132,7 @@ fn signal_all(node: &Node, signal: Signal) {
     }
 }
 
-/// Waits until one of these nodes knows that the cluster is formed; `false` after [`FORMED_LIMIT`].
+/// Waits until one of `nodes` knows that the cluster has formed. Returns `false` after [`FORMED_TIMEOUT`].
 async fn is_formed(nodes: &[&Node]) -> bool {
     let end = Instant::now() + FORMED_LIMIT;
     while Instant::now() < end {
@@ -157,6 +160,6 @@ async fn check_serving(nodes: &[&Node], lost: &str) -> Result<(), Finding> {
         }
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
-    let why = format!("{lost} was lost while its cluster formed, and the others do not serve: {last}");
+    let why = format!("{lost} was lost during bootstrap, and the other nodes do not accept writes: {last}");
     Err(Finding::new("FORM-3", why))
 }

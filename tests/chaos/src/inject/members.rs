@@ -1,4 +1,5 @@
-//! An operator changes the members (MEM-8): a node joins, moves to another address and leaves, or a member's disk is lost and its node replaced.
+//! Membership changes (MEM-8). Either a node joins, moves to another address and leaves, or a member loses its disk and
+//! is replaced.
 
 use super::ActiveFault;
 use super::data::empty;
@@ -12,14 +13,14 @@ use serde_json::Value;
 use std::time::{Duration, Instant};
 use tokio::task::block_in_place;
 
-/// Time for a change of the members; other faults take place meanwhile.
+/// Timeout for a membership change. Allows for concurrent faults.
 const CHANGE_LIMIT: Duration = Duration::from_secs(90);
-/// One request; a leader that dies meanwhile never answers.
+/// Timeout for one request, which is needed because a leader that crashes never responds.
 const REQUEST_LIMIT: Duration = Duration::from_secs(5);
 const LOOK_PAUSE: Duration = Duration::from_millis(100);
 const STOP_LIMIT: Duration = Duration::from_secs(20);
 
-/// The member with this name in a node's status.
+/// Finds a member by name in a cluster status.
 fn member<'a>(status: &'a Value, name: &str) -> Option<&'a Value> {
     let mut members = status["members"].as_array().into_iter().flatten();
     members.find(|member| member["name"] == name)
@@ -29,7 +30,7 @@ fn has_joined(status: &Value, node: &Node) -> bool {
     member(status, &node.name).is_some_and(|member| member["status"] == "ok" && member["addr"] == node.peer_addr())
 }
 
-/// Asks the members in turn until one shows what is wanted: its answer, and its status after that.
+/// Sends a request to each member in turn until `is_done` accepts the response body and the member's subsequent status.
 async fn change(
     cluster: &TestCluster,
     method: Method,
@@ -55,12 +56,12 @@ async fn change(
         }
         tokio::time::sleep(LOOK_PAUSE).await;
     }
-    let why = format!("{method} {path} has no effect within {CHANGE_LIMIT:?}: {last}");
+    let why = format!("{method} {path} had no effect within {CHANGE_LIMIT:?}: {last}");
     Err(Finding::new("LIVE-4", why))
 }
 
 impl ActiveFault<'_> {
-    /// Adds the spare node, and removes it again; in between it may move to another address.
+    /// Adds the spare node and removes it again. If `moves` is set, the node changes its address in between.
     pub(super) async fn join_and_leave(&mut self, moves: bool) -> Option<u64> {
         let cluster = self.cluster;
         let mut operator = cluster.operator.try_lock().ok()?;
@@ -85,11 +86,11 @@ impl ActiveFault<'_> {
         if let Err(why) = cleared {
             cluster.report_violation("RUNNER", format!("{}: {why}", node.data.display()));
         }
-        // Each member was restarted.
+        // A move restarts every member.
         Some(if moves { u64::MAX } else { 0 })
     }
 
-    /// The node joins, and is killed after the fault's duration.
+    /// Adds the spare node, and kills its consensusd after the fault's duration.
     async fn come(&self, spare: &mut Spare) -> Result<(), Finding> {
         let node = &mut spare.node;
         node.start().map_err(Finding::runner)?;
@@ -102,7 +103,8 @@ impl ActiveFault<'_> {
         tokio::join!(joins, killed).0
     }
 
-    /// The node runs at another address from now on, which the members find in their files: they are restarted one by one.
+    /// Moves the spare node to another address. The members read that address from their configuration files, so they
+    /// are restarted one at a time.
     async fn relocate(&self, spare: &mut Spare) -> Result<(), Finding> {
         let cluster = self.cluster;
         let node = &mut spare.node;
@@ -128,11 +130,11 @@ impl ActiveFault<'_> {
         }
         node.start().map_err(Finding::runner)?;
         change(cluster, Method::GET, "/v1/cluster/jobs", |_, status| has_joined(status, node)).await?;
-        // It leaves next.
+        // Restore the peer lists, because the node is about to leave.
         (0..cluster.count()).try_for_each(|at| set_peers(at, &members))
     }
 
-    /// A member loses its disk, and an empty node takes its place.
+    /// Erases a member's disk and replaces the member with an empty node.
     pub(super) async fn replace(&self) -> Option<u64> {
         let (cluster, at) = (self.cluster, self.node);
         let operator = cluster.operator.try_lock().ok()?;
@@ -154,7 +156,7 @@ impl ActiveFault<'_> {
             let new = member(status, &name);
             new.is_some_and(|new| new["id"] != lost && new["status"] == "ok")
         });
-        // The next disk may be lost only when each partition has its replicas again.
+        // Every partition must be fully replicated again before another disk may be lost.
         let healed = async {
             replaced.await?;
             cluster.await_partitions_at_rest().await
@@ -166,10 +168,10 @@ impl ActiveFault<'_> {
     }
 }
 
-/// Removes the node, which must hear of it.
+/// Removes the node, and checks that it learns of its removal.
 async fn leave(cluster: &TestCluster, node: &Node) -> Result<(), Finding> {
     let path = format!("/v1/cluster/nodes/{}?timeout_ms=2000", node.name);
-    // The leader says so: another member may not even know yet that it has joined.
+    // Rely on the leader's response, because another member may not yet know that the node had joined.
     change(cluster, Method::DELETE, &path, |answer, _| answer.contains("NOT_FOUND")).await?;
     let end = Instant::now() + CHANGE_LIMIT;
     loop {
@@ -179,7 +181,7 @@ async fn leave(cluster: &TestCluster, node: &Node) -> Result<(), Finding> {
             return Ok(());
         }
         if Instant::now() > end {
-            let why = format!("{} was removed and does not say so: {status}", node.name);
+            let why = format!("{} does not report that it was removed: {status}", node.name);
             return Err(Finding::new("MEM-2", why));
         }
         tokio::time::sleep(LOOK_PAUSE).await;

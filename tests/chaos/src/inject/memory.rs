@@ -1,16 +1,16 @@
-//! Too little memory for a daemon: a control group with a low limit, where the kernel delays or kills it.
+//! Puts a daemon in a control group with a low memory limit, so that the kernel throttles or kills it.
 
 use super::ActiveFault;
 use mareedb_testbed::cluster::DAEMONS;
 use mareedb_testbed::control_group::{ControlGroup, Limits};
 
-/// A group with so much memory; `None`: this process cannot create one.
+/// Creates a control group limited to `bytes` of memory. Returns `None` if this process cannot create one.
 fn group(bytes: u64) -> Option<ControlGroup> {
     let limits = Limits { memory_bytes: Some(bytes), ..Limits::default() };
     ControlGroup::new(&limits).ok()
 }
 
-/// Whether this process can create such groups.
+/// Returns whether this process can create control groups with a memory limit.
 pub(crate) fn is_available() -> bool {
     group(64 << 20).is_some()
 }

@@ -26,14 +26,15 @@ use requested::LogFault;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-/// A fault that is being injected. Its methods return the bit set of nodes whose clients need not be served; `None`: it did not take place.
+/// A fault that is being injected. The injection methods return the bit set of nodes that may be unavailable to
+/// clients, or `None` if the fault did not occur.
 pub(crate) struct ActiveFault<'a> {
     cluster: &'a TestCluster,
-    /// Index of the node that it hits.
+    /// The index of the target node.
     node: usize,
     duration: Duration,
     random: Random,
-    /// The round's clients.
+    /// The round's workload.
     workload: &'a Workload,
 }
 
@@ -47,7 +48,7 @@ impl ActiveFault<'_> {
     }
 }
 
-/// Index of the node that a place means at the moment.
+/// Returns the index of the node that a selector currently refers to.
 fn resolve(cluster: &TestCluster, place: Place) -> usize {
     let count = cluster.count();
     match place {
@@ -57,12 +58,12 @@ fn resolve(cluster: &TestCluster, place: Place) -> usize {
     }
 }
 
-/// Whether a fault can be injected on this machine, into this executable.
+/// Returns whether this machine and this executable support the fault.
 pub fn is_possible(cluster: &TestCluster, injection: &Injection) -> bool {
     if cluster.is_bft && !crate::liars::fits(injection.fault) {
         return false;
     }
-    // It looks for its key on every node.
+    // This fault expects every node to have a replica of its key.
     if cluster.has_partitions && injection.fault.action == Action::OddOutcome {
         return false;
     }
@@ -77,7 +78,8 @@ pub fn is_possible(cluster: &TestCluster, injection: &Injection) -> bool {
     }
 }
 
-/// Injects a fault when it is due. `None`: it did not take place, for example because its daemon did not run.
+/// Injects a fault at its scheduled time. Returns `None` if the fault did not occur, for example because the target
+/// daemon was not running.
 pub async fn inject(
     cluster: Arc<TestCluster>,
     workload: Arc<Workload>,

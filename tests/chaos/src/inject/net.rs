@@ -1,4 +1,4 @@
-//! Faults of the network between the nodes.
+//! Faults in the network between the nodes.
 
 use super::ActiveFault;
 use crate::fault::Action;
@@ -6,7 +6,7 @@ use mareedb_testbed::net::{Link, Switch};
 use std::time::{Duration, Instant};
 
 impl ActiveFault<'_> {
-    /// Injects a fault of the network.
+    /// Injects a network fault.
     pub(super) async fn disturb(&mut self, switch: &Switch, action: Action) -> Option<u64> {
         let count = self.cluster.count();
         if count < 2 {
@@ -15,15 +15,15 @@ impl ActiveFault<'_> {
         let at = self.node;
         match action {
             Action::Halves => {
-                // A minority that contains the node.
+                // Isolate a minority that includes the target node.
                 let size = 1 + self.random.below((count as u64 - 1) / 2);
-                let size = usize::try_from(size).expect("few nodes");
+                let size = usize::try_from(size).expect("a node count fits in usize");
                 let inside: Vec<usize> = (0..size).map(|step| (at + step) % count).collect();
                 self.cut_off(switch, &inside).await
             }
             Action::IsolateLeader => self.cut_off(switch, &[self.cluster.leader()]).await,
             Action::OneWay => {
-                // One other node, or all.
+                // Drop the packets to either one peer or all peers.
                 let deaf: Vec<usize> = if self.random.percent(50) {
                     vec![(at + 1) % count]
                 } else {
@@ -80,12 +80,12 @@ impl ActiveFault<'_> {
                 self.change_node(switch, |link| link.bytes_per_s = rate, |link| link.bytes_per_s = 0).await
             }
             Action::Loss => {
-                let lost = u32::try_from(self.random.between((10, 400))).expect("below 1000");
+                let lost = u32::try_from(self.random.between((10, 400))).expect("the loss rate is below 1000");
                 self.change_node(switch, |link| link.loss_permille = lost, |link| link.loss_permille = 0).await
             }
             Action::Reset => self.change_node(switch, |link| link.reset = true, |link| link.reset = false).await,
             Action::Refuse => {
-                // Open connections are reset, so that new ones are tried.
+                // Also reset open connections, so that the peers try to reconnect.
                 let begin = |link: &mut Link| {
                     link.refuse = true;
                     link.reset = true;
@@ -106,7 +106,7 @@ impl ActiveFault<'_> {
                 Some(Self::node_bit(leader))
             }
             Action::Far => {
-                // 10 Mbit/s and less, and up to 100 ms for a round trip.
+                // Simulate at most 10 Mbit/s and a round-trip time of up to 100 ms.
                 let rate = self.random.between((600_000, 1_250_000));
                 let delay = Duration::from_millis(self.random.between((5, 50)));
                 let all: Vec<usize> = (0..count).collect();
@@ -126,25 +126,25 @@ impl ActiveFault<'_> {
                 self.change_links(switch, &links, begin, end).await;
                 Some(0)
             }
-            _ => unreachable!("{action:?} is no fault of the network"),
+            _ => unreachable!("{action:?} is not a network fault"),
         }
     }
 
-    /// Cuts some nodes off from the others.
+    /// Isolates the nodes in `inside` from the others.
     async fn cut_off(&self, switch: &Switch, inside: &[usize]) -> Option<u64> {
         let links = links_between(inside, self.cluster.count());
         self.change_links(switch, &links, |link| link.cut = true, |link| link.cut = false).await;
         Some(inside.iter().fold(0, |bits, at| bits | Self::node_bit(*at)))
     }
 
-    /// Changes all links of the fault's node, in both directions, until it ends.
+    /// Changes all links of the target node, in both directions, for the duration of the fault.
     async fn change_node(&self, switch: &Switch, begin: impl Fn(&mut Link), end: impl Fn(&mut Link)) -> Option<u64> {
         let links = links_between(&[self.node], self.cluster.count());
         self.change_links(switch, &links, begin, end).await;
         Some(Self::node_bit(self.node))
     }
 
-    /// Applies `begin` to links, and `end` when the fault is over.
+    /// Calls `apply` on the links, and `undo` when the fault is over.
     async fn change_links(
         &self,
         switch: &Switch,
@@ -162,7 +162,7 @@ impl ActiveFault<'_> {
     }
 }
 
-/// All links between some nodes and the others, in both directions.
+/// Returns all links between the nodes in `inside` and the others, in both directions.
 fn links_between(inside: &[usize], count: usize) -> Vec<(usize, usize)> {
     let mut links = Vec::new();
     for at in inside {

@@ -1,4 +1,4 @@
-//! An operator splits partitions and moves them (PART-1 to PART-7), and something is killed meanwhile.
+//! Splits and moves partitions (PART-1 to PART-7) while daemons or nodes are killed.
 
 use super::ActiveFault;
 use crate::cluster::TestCluster;
@@ -11,7 +11,7 @@ use std::time::Duration;
 
 const REQUEST_LIMIT: Duration = Duration::from_secs(3);
 
-/// Returns whether the node has said that it is done, or has begun.
+/// Requests a partition change. Returns whether the node reported it as started or complete.
 async fn ask(cluster: &TestCluster, at: usize, request: &str) -> bool {
     let mut client = cluster.node(at).client();
     let path = format!("/v1/cluster/partitions/{request}&timeout_ms=2500");
@@ -23,23 +23,23 @@ fn split(border: &str) -> String {
     format!("split?key={}", percent_encode(border))
 }
 
-/// Splits a healthy cluster before a round.
+/// Splits a partition of a healthy cluster before a round.
 pub(crate) async fn split_at(cluster: &TestCluster, border: &str) -> Result<(), String> {
     for at in 0..cluster.count() {
         if ask(cluster, at, &split(border)).await {
             return Ok(());
         }
     }
-    Err(format!("no node splits at {border}"))
+    Err(format!("no node accepted the split at {border}"))
 }
 
 impl ActiveFault<'_> {
-    /// Asks a node other than the fault's.
+    /// Requests a partition change through a node other than the fault's target.
     async fn ask(&self, request: &str) -> bool {
         ask(self.cluster, (self.node + 1) % self.cluster.count(), request).await
     }
 
-    /// Asks for a change. After the fault's duration its node, or a daemon there, may be killed.
+    /// Requests a partition change. After the fault's duration, may kill the target node or one of its daemons.
     async fn ask_and_kill(&mut self, request: &str) -> Option<u64> {
         let (draw, daemon) = (self.random.below(100), *self.random.pick(&DAEMONS));
         let killed = async {

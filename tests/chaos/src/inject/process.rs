@@ -1,4 +1,4 @@
-//! Faults of processes: they are killed, stopped, or killed again and again.
+//! Process faults: kills, pauses and crash loops.
 
 use super::ActiveFault;
 use mareedb_testbed::cluster::{DAEMONS, DaemonName};
@@ -7,13 +7,14 @@ use nix::unistd::Pid;
 use std::fs::File;
 use std::time::{Duration, Instant};
 
-/// Longest wait for a daemon's restart; the checks after the round show why one failed.
+/// Maximum wait for a daemon to restart. The checks after the round show why a restart failed.
 const RESTART_LIMIT: Duration = Duration::from_secs(3);
-/// Kills in a crash loop. The supervisor gives up after 20 in a minute, and other faults kill, too.
+/// Maximum number of kills in a crash loop. The supervisor gives up after 20 in a minute, so this leaves a margin for
+/// other faults.
 const LOOP_KILLS: u32 = 12;
 
 fn send_signal(pid: u32, signal: Signal) {
-    // It fails if the process has ended meanwhile.
+    // The process may already have exited.
     let _ = kill(Pid::from_raw(pid.cast_signed()), signal);
 }
 
@@ -22,7 +23,7 @@ impl ActiveFault<'_> {
         self.cluster.node(self.node).signal_daemon(daemon, signal)
     }
 
-    /// Waits until a daemon runs under another pid.
+    /// Waits until a daemon is running with a new pid.
     async fn await_restart(&self, daemon: DaemonName, old: u32, limit: Duration) {
         let end = Instant::now() + limit;
         while Instant::now() < end {
@@ -100,20 +101,20 @@ impl ActiveFault<'_> {
             send_signal(*pid, Signal::SIGSTOP);
         }
         self.wait_for_end().await;
-        // The supervisor last, so that it misses no heartbeats.
+        // Resume the supervisor last, so that it sees no missed heartbeats.
         for pid in pids.iter().rev() {
             send_signal(*pid, Signal::SIGCONT);
         }
         Some(Self::node_bit(self.node))
     }
 
-    /// Ends the fault's node, which stays down until it is released.
+    /// Terminates the target node and keeps it down until it is released.
     pub(super) async fn stop_and_hold_down(&self, signal: Signal) {
         self.cluster.hold_down(self.node);
         self.cluster.node(self.node).signal(signal);
-        // `restart_ended_nodes` notices the end.
+        // `restart_exited_nodes` detects the exit.
         let end = Instant::now() + Duration::from_secs(12);
-        // Daemons outlive a supervisor that is killed by a moment, and hold its lock until then.
+        // Daemons briefly outlive a killed supervisor, and hold its lock until they exit.
         let lock = self.cluster.node(self.node).data.join("LOCK");
         let is_locked = || File::open(&lock).is_ok_and(|file| file.try_lock().is_err());
         while (self.cluster.node(self.node).pid().is_some() || is_locked()) && Instant::now() < end {
@@ -121,7 +122,7 @@ impl ActiveFault<'_> {
         }
     }
 
-    /// Waits until nodes are ready to serve, at most 10 s.
+    /// Waits up to 10 s for the nodes to become ready.
     pub(super) async fn await_serving(&self, nodes: &[usize]) {
         let end = Instant::now() + Duration::from_secs(10);
         for at in nodes {
@@ -131,7 +132,7 @@ impl ActiveFault<'_> {
         }
     }
 
-    /// Stops the fault's node gracefully, and lets it start again later.
+    /// Stops the target node gracefully, and restarts it after the fault's duration.
     pub(super) async fn restart(&self) -> Option<u64> {
         self.stop_and_hold_down(Signal::SIGTERM).await;
         self.wait_for_end().await;
@@ -140,7 +141,7 @@ impl ActiveFault<'_> {
         Some(Self::node_bit(self.node))
     }
 
-    /// Kills nodes at the same time, and lets them start again later.
+    /// Kills the nodes simultaneously, and restarts them after the fault's duration.
     pub(super) async fn kill_nodes(&self, nodes: &[usize]) -> Option<u64> {
         let mut victims = 0;
         for at in nodes {
@@ -152,7 +153,7 @@ impl ActiveFault<'_> {
         for at in nodes {
             self.cluster.release(*at);
         }
-        // Until then their clients need not be served.
+        // The fault lasts until the nodes can serve clients again.
         self.await_serving(nodes).await;
         Some(victims)
     }

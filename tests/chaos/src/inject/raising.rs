@@ -1,4 +1,4 @@
-//! Another cluster is upgraded from release 0.1.0 node by node, and a member dies while the upgrade is finished (MEM-6).
+//! Performs a rolling upgrade of a separate cluster from release 0.1.0, and kills a member during finalization (MEM-6).
 
 use super::ActiveFault;
 use crate::judge::Finding;
@@ -13,12 +13,12 @@ const MEMBERS: u8 = 3;
 const STOP_LIMIT: Duration = Duration::from_secs(20);
 const HEALTH_LIMIT: Duration = Duration::from_secs(60);
 const LOOK_PAUSE: Duration = Duration::from_millis(50);
-/// Exit code of release 0.1.0 on data that only a later one can read.
+/// The exit code of release 0.1.0 for data that only a later release can read.
 const NEWER_DATA: i32 = 82;
-/// The code with which it names a record that only a later one can read.
+/// The error code that release 0.1.0 logs for a record that only a later release can read.
 const UNREADABLE: &str = "RECORD_DAMAGED";
 
-/// The executable of release 0.1.0, in the directory that `MAREEDB_RELEASED` names.
+/// Returns the release 0.1.0 executable in the directory given by `MAREEDB_RELEASED`, if it exists.
 pub(super) fn released() -> Option<PathBuf> {
     let server = PathBuf::from(std::env::var_os("MAREEDB_RELEASED")?).join("maree-db-server");
     server.is_file().then_some(server)
@@ -30,13 +30,13 @@ impl ActiveFault<'_> {
         let _operator = cluster.operator.try_lock().ok()?;
         let dir = cluster.dir.join("raising");
         let addresses = Addresses::claim(MEMBERS);
-        // The directory of an earlier fault of this kind.
+        // Remove any directory left by an earlier fault of this kind.
         let _ = std::fs::remove_dir_all(&dir);
         let options =
             Options { server: released()?, dir: dir.clone(), hosts: addresses.hosts.clone(), config: String::new() };
         let dies = usize::try_from(self.random.below(MEMBERS.into())).ok()?;
         match self.upgrade(&options, &cluster.server, dies).await {
-            // The next fault of this kind tries again.
+            // If removal fails, the next fault of this kind retries it.
             Ok(()) => drop(std::fs::remove_dir_all(&dir)),
             Err(Finding { promise, evidence }) => cluster.report_violation(&promise, evidence),
         }
@@ -44,7 +44,7 @@ impl ActiveFault<'_> {
     }
 
     async fn upgrade(&self, options: &Options, new: &Path, dies: usize) -> Result<(), Finding> {
-        let unhealthy = |why: String| Finding::new("LIVE-4", format!("an upgrade: {why}"));
+        let unhealthy = |why: String| Finding::new("LIVE-4", format!("during an upgrade: {why}"));
         let mut cluster = Cluster::prepare(options).map_err(Finding::runner)?;
         cluster.start_all().map_err(Finding::runner)?;
         let healthy = cluster.await_healthy(HEALTH_LIMIT).await;
@@ -70,7 +70,7 @@ impl ActiveFault<'_> {
         killed.map_err(Finding::runner)?;
         let healthy = cluster.await_healthy(HEALTH_LIMIT).await;
         healthy.map_err(unhealthy)?;
-        // Whoever has it on the disk cannot go back.
+        // A node that has persisted the finalization cannot be downgraded.
         for node in &mut cluster.nodes {
             block_in_place(|| node.kill9()).map_err(Finding::runner)?;
             node.runs(options.server.clone());
@@ -81,20 +81,21 @@ impl ActiveFault<'_> {
     }
 }
 
-/// Release 0.1.0 ends, or serves nothing: that depends on what is on the disk already.
+/// Waits for release 0.1.0 to reject the upgraded data. Depending on what was persisted, it either exits or serves no
+/// requests.
 async fn await_refusal(node: &mut Node) -> Result<(), Finding> {
     let end = Instant::now() + STOP_LIMIT;
     loop {
         match node.await_exit(Duration::ZERO) {
             Ok(Some(NEWER_DATA)) => return Ok(()),
             Ok(code) => {
-                let why = format!("release 0.1.0 ends with {code:?} on finished data");
+                let why = format!("release 0.1.0 exited with unexpected code {code:?} on the data of a finalized upgrade");
                 return Err(Finding::new("MEM-6", format!("{why}\n{}", node.log_tail())));
             }
-            // It still runs.
+            // The node is still running.
             Err(_) if node.log_tail().contains(UNREADABLE) => return Ok(()),
             Err(_) if Instant::now() > end => {
-                let why = format!("release 0.1.0 serves finished data\n{}", node.log_tail());
+                let why = format!("release 0.1.0 accepted the data of a finalized upgrade\n{}", node.log_tail());
                 return Err(Finding::new("MEM-6", why));
             }
             Err(_) => tokio::time::sleep(LOOK_PAUSE).await,
@@ -102,7 +103,7 @@ async fn await_refusal(node: &mut Node) -> Result<(), Finding> {
     }
 }
 
-/// Asks the nodes in turn until the upgrade is finished.
+/// Sends a finalize request to each node in turn until one succeeds.
 async fn finish(clients: &mut [Client]) -> Result<(), Finding> {
     let end = Instant::now() + HEALTH_LIMIT;
     loop {
@@ -112,7 +113,7 @@ async fn finish(clients: &mut [Client]) -> Result<(), Finding> {
             }
         }
         if Instant::now() > end {
-            let why = format!("an upgrade is not finished within {HEALTH_LIMIT:?}");
+            let why = format!("the upgrade was not finalized within {HEALTH_LIMIT:?}");
             return Err(Finding::new("LIVE-4", why));
         }
         tokio::time::sleep(LOOK_PAUSE).await;

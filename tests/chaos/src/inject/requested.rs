@@ -1,5 +1,5 @@
-//! Faults that the executable injects itself, on request by a file in its data directory: of the log (storaged/src/io/faults.rs) and the wall clock
-//! (consensusd/src/clock.rs).
+//! Faults that the server injects itself when a file in its data directory requests them. They affect the log
+//! (storaged/src/io/faults.rs) and the wall clock (consensusd/src/clock.rs).
 
 use super::ActiveFault;
 use std::fs;
@@ -7,24 +7,25 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 use tokio::task::block_in_place;
 
-/// File that storaged creates when a segment could not be created.
+/// The marker file that storaged writes when the fault has prevented it from creating a segment.
 const ACTED: &str = "faults.acted";
 const WRITE_LIMIT: Duration = Duration::from_secs(2);
 const EXIT_LIMIT: Duration = Duration::from_secs(6);
 
-/// Requests a fault: replaces the file atomically, since it is read at any time. Blocking, since the file system may be frozen.
+/// Requests a fault by writing a file. The write is atomic, because the server may read the file at any time. Blocks if
+/// the file system is frozen.
 pub(super) fn request(data: &Path, name: &str, text: &str) -> bool {
     let new = data.join(format!("{name}.new"));
     block_in_place(|| fs::write(&new, text).is_ok() && fs::rename(new, data.join(name)).is_ok())
 }
 
 pub(super) fn withdraw(data: &Path, name: &str) {
-    // It fails if another fault has moved the data directory.
+    // Removal fails if another fault has moved the data directory.
     let _ = block_in_place(|| fs::remove_file(data.join(name)));
 }
 
 impl ActiveFault<'_> {
-    /// Lets storaged delay its writes, or fail to create segments, until the fault ends.
+    /// Makes storaged delay its writes, or fail to create segments, for the duration of the fault.
     pub(super) async fn disturb_log(&mut self, what: LogFault) -> Option<u64> {
         let data = self.cluster.node(self.node).data.clone();
         withdraw(&data, ACTED);
@@ -37,12 +38,12 @@ impl ActiveFault<'_> {
         }
         self.wait_for_end().await;
         withdraw(&data, "faults");
-        // There always are writes, but not always new segments: old ones are recycled.
+        // Writes always occur, but the log may not need a new segment because it recycles old ones.
         let took_place = what == LogFault::SlowWrites || block_in_place(|| data.join(ACTED).exists());
         took_place.then_some(Self::node_bit(self.node))
     }
 
-    /// Kills storaged at its next write, after half of it (`tear`) or before it (`lose`).
+    /// Kills storaged at its next write, either halfway through (`tear`) or just before it (`lose`).
     pub(super) async fn kill_at_write(&self, how: &str) -> Option<u64> {
         let data = self.cluster.node(self.node).data.clone();
         let before = self.cluster.node(self.node).daemon_pid("storaged")?;
@@ -60,7 +61,7 @@ impl ActiveFault<'_> {
         gone.then_some(Self::node_bit(self.node))
     }
 
-    /// Lets a write fail with EIO: the node must end until an operator has removed the mark (STO-FAULT).
+    /// Fails a write with EIO. The node must exit and stay down until an operator removes the marker (STO-FAULT).
     pub(super) async fn fail_write(&self) -> Option<u64> {
         let (cluster, at) = (self.cluster, self.node);
         let _operator = cluster.operator.try_lock().ok()?;
@@ -75,14 +76,14 @@ impl ActiveFault<'_> {
         let ended = cluster.node(at).pid().is_none();
         self.wait_for_end().await;
         withdraw(&data, "faults");
-        // As an operator who has found the disk intact.
+        // Remove the marker, as an operator would after checking the disk.
         withdraw(&data, "DISK_FAULT");
         cluster.release(at);
         self.await_serving(&[at]).await;
         (requested && ended).then_some(Self::node_bit(at))
     }
 
-    /// Moves the wall clock of a node, mostly by little, and back at the end.
+    /// Steps a node's wall clock, usually by a small amount, and restores it when the fault ends.
     pub(super) async fn jump_clock(&mut self) -> Option<u64> {
         let data = self.cluster.node(self.node).data.clone();
         let far = match self.random.below(10) {
@@ -100,10 +101,10 @@ impl ActiveFault<'_> {
     }
 }
 
-/// A fault of the log that lasts as long as it is requested.
+/// A log fault that lasts until its request is withdrawn.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum LogFault {
-    /// Each write takes longer.
+    /// Each write is delayed.
     SlowWrites,
     /// No segment can be created.
     NoSegment,

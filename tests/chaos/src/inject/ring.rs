@@ -1,8 +1,8 @@
-//! Faults of the shared memory between daemons: corrupted rings and full ones.
+//! Faults that corrupt or fill the shared-memory rings between daemons.
 //!
-//! The rings are memfds of the supervisor, so root can write to them through `/proc`, as a stray pointer of a daemon would. Only values are written
-//! that a check can recognise ([formats/ring.md](../../../../docs/formats/ring.md), RING-3): a valid `head` *is* an acknowledgement, and cannot be
-//! recognised as a wrong one.
+//! The rings are memfds of the supervisor, so root can write to them through `/proc` to simulate a stray pointer in a
+//! daemon. Only detectable corruption is injected ([formats/ring.md](../../../../docs/formats/ring.md), RING-3): a
+//! wrong but valid `head` is indistinguishable from a real acknowledgement.
 
 use super::ActiveFault;
 use mareedb_testbed::http::Client;
@@ -17,11 +17,12 @@ const AT_TAIL: u64 = 128;
 const AT_HEAD: u64 = 256;
 const HEADER_BYTES: u64 = 4096;
 
-/// Writes while storaged is stopped: together more than half a ring, where its producer begins to hold back.
+/// Number of writes sent while storaged is stopped. Together they exceed half a ring, at which point the producer
+/// applies backpressure.
 const BURST: usize = 60;
 const BURST_BYTES: usize = 100 << 10;
 
-/// The rings of a node, in the order of the supervisor's file descriptors.
+/// Opens a node's rings, in the order of the supervisor's file descriptors.
 fn rings(supervisor: u32) -> Vec<File> {
     let Ok(listed) = std::fs::read_dir(format!("/proc/{supervisor}/fd")) else {
         return Vec::new();
@@ -68,7 +69,7 @@ impl ActiveFault<'_> {
             2 => ring.write_at(&(head | 1).to_le_bytes(), AT_HEAD).ok()?,
             3 => ring.write_at(&(tail + far).to_le_bytes(), AT_HEAD).ok()?,
             _ => {
-                // A byte that is published and not read yet; most of the time there is none.
+                // Corrupt a byte that is published but not yet consumed. Usually the ring is empty and there is none.
                 let used = tail.saturating_sub(head).max(8);
                 let at = head + self.random.below(used);
                 let at = HEADER_BYTES + at % capacity;
@@ -91,13 +92,13 @@ impl ActiveFault<'_> {
             .map(|number| {
                 let key = format!("burst%2F{number}");
                 tokio::spawn(async move {
-                    // It may be refused: the fault needs only the load.
+                    // The write may be rejected, because the fault only needs the load.
                     let _ = Client::new(addr).put(&key, &vec![b'b'; BURST_BYTES]).await;
                 })
             })
             .collect();
         self.wait_for_end().await;
-        // It fails if storaged was killed meanwhile.
+        // storaged may have been killed in the meantime.
         let _ = kill(Pid::from_raw(stopped.cast_signed()), Signal::SIGCONT);
         tokio::time::sleep(Duration::from_millis(50)).await;
         for write in writes {

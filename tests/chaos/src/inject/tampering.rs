@@ -1,4 +1,5 @@
-//! Tampers with one node's copy: it has to be found, named and healed. The fault lasts until then, and plays the operator where nodes wait for one.
+//! Tampers with one node's replica. The cluster must detect the damage, report its cause and repair it. The fault lasts
+//! until then, and acts as the operator when nodes need one.
 
 use super::ActiveFault;
 use super::requested::{request, withdraw};
@@ -17,35 +18,36 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 use tokio::task::block_in_place;
 
-/// The file by which a node is asked for an odd outcome, and the key that it writes then (storaged/src/state/store/tampering.rs).
+/// The file that requests a divergent outcome from a node, and the extra key that the node then writes
+/// (storaged/src/state/store/tampering.rs).
 const ODD_REQUEST: &str = "odd-outcome";
 const ODD_KEY: &str = "~odd-outcome";
-/// storaged looks for that file once a second.
+/// Maximum wait for storaged to pick up the request file, which it polls once a second.
 const TAKE_LIMIT: Duration = Duration::from_secs(3);
-/// Time until a copy is healed; other faults take place meanwhile.
+/// Maximum wait for a replica to be repaired. Allows for concurrent faults.
 const HEAL_LIMIT: Duration = Duration::from_secs(90);
 const REQUEST_LIMIT: Duration = Duration::from_secs(1);
 const LOOK_PAUSE: Duration = Duration::from_millis(200);
-/// The operator gives a seal or an order so much time.
+/// Time allowed for a seal or a rebuild before the runner requests another.
 const ORDER_PAUSE: Duration = Duration::from_secs(4);
-/// A younger table may still be written.
+/// Minimum age of a table to corrupt. A newer table may still be being written.
 const TABLE_AGE: Duration = Duration::from_secs(2);
 
-/// What was done to a copy.
+/// The kind of tampering applied to a replica.
 enum Tampering {
     Edited(PathBuf),
-    /// An odd outcome that shows in its leaf.
+    /// A divergent outcome that changes the entry's leaf.
     Leaf,
-    /// One that only a seal finds.
+    /// A divergent outcome that only a seal detects.
     Pair,
 }
 
-/// The entries of a list in a status.
+/// Iterates over the elements of a JSON array.
 fn all(list: &Value) -> impl Iterator<Item = &Value> {
     list.as_array().into_iter().flatten()
 }
 
-/// A node's copies of all groups, in a status of TamperLock.
+/// Returns a node's replicas of all groups in a TamperLock status.
 fn copies<'a>(status: &'a Value, name: &'a str) -> impl Iterator<Item = &'a Value> {
     let copies = all(&status["groups"]).flat_map(|chain| all(&chain["nodes"]));
     copies.filter(move |copy| copy["node"] == name)
@@ -56,14 +58,14 @@ fn rebuilds(status: &Value, name: &str) -> Vec<Value> {
     rebuilds.filter(Value::is_object).collect()
 }
 
-/// Whether no copy differs or is in quarantine, and each is a witness that has computed a seal.
+/// Returns whether no replica differs or is quarantined, and every replica is confirmed and has computed a seal.
 fn is_whole(status: &Value) -> bool {
     let mut copies = all(&status["groups"]).flat_map(|chain| all(&chain["nodes"]));
     let is_witness = |copy: &Value| copy["is_unconfirmed"] != true && json_u64(&copy["seal_size"]) > Some(0);
     status["state"] == "on" && copies.all(is_witness)
 }
 
-/// The tables of a node's trees that are at least so old.
+/// Returns the table files of a node's trees that are at least `age` old.
 fn tables(data: &Path, age: Duration) -> Vec<PathBuf> {
     let entries = |dir: PathBuf| fs::read_dir(dir).into_iter().flatten().flatten();
     let trees = entries(data.join("state"));
@@ -74,7 +76,8 @@ fn tables(data: &Path, age: Duration) -> Vec<PathBuf> {
     old.map(|table| table.path()).collect()
 }
 
-/// Changes one byte of one of the files. `None`: there is none, or a merge has removed it.
+/// Corrupts one byte of a random file and returns its path. Returns `None` if there is no file, or if a compaction has
+/// removed it.
 fn edit_one(files: &[PathBuf], random: &mut Random) -> Option<PathBuf> {
     let path = (!files.is_empty()).then(|| random.pick(files))?;
     let file = File::options().read(true).write(true).open(path).ok()?;
@@ -92,7 +95,8 @@ async fn call(cluster: &TestCluster, at: usize, method: Method, path: &str) -> O
     Some((response.status.as_u16(), response.body))
 }
 
-/// Whether each node's state has an odd outcome, after a write that comes later than the request for one. `None`: the node does not say.
+/// Returns whether each node's state has diverged, or `None` for a node that does not respond. The state is read at the
+/// revision of a new write, which follows the request to diverge.
 async fn odd_states(cluster: &TestCluster) -> Vec<Option<bool>> {
     let written = call(cluster, cluster.leader(), Method::PUT, "/v1/kv/tampered").await;
     let written = written.and_then(|(_, body)| serde_json::from_slice::<Value>(&body).ok());
@@ -112,7 +116,7 @@ async fn odd_states(cluster: &TestCluster) -> Vec<Option<bool>> {
 }
 
 impl ActiveFault<'_> {
-    /// Changes one byte of a table, while the node runs or while it is down.
+    /// Corrupts one byte of a table, either while the node is running or while it is down.
     pub(super) async fn edit_tree(&mut self) -> Option<u64> {
         let (cluster, at) = (self.cluster, self.node);
         let _operator = cluster.operator.try_lock().ok()?;
@@ -121,9 +125,9 @@ impl ActiveFault<'_> {
         let log = cluster.node(at).log.clone();
         let alarms = || block_in_place(|| fs::read_to_string(&log)).unwrap_or_default().matches(QUARANTINE).count();
         let alarms_before = alarms();
-        // Blocking, since another fault may have frozen the file system.
+        // This can block, because another fault may have frozen the file system.
         let mut files = block_in_place(|| tables(&data, TABLE_AGE));
-        // A node that stops writes its tables.
+        // A node flushes its tables when it stops.
         let stops = files.is_empty() || self.random.percent(50);
         if stops {
             self.stop_and_hold_down(Signal::SIGTERM).await;
@@ -137,11 +141,11 @@ impl ActiveFault<'_> {
             self.await_serving(&[at]).await;
         }
         let edited = Tampering::Edited(edited?);
-        // A partition that moves away takes the report of its rebuild along.
+        // Fall back to the log, because a node no longer reports the rebuild of a replica that has moved away.
         self.await_healed(&edited, &before).await.or_else(|| (alarms() > alarms_before).then(|| Self::node_bit(at)))
     }
 
-    /// Has the node's state machine differ in one entry.
+    /// Makes the node's state machine diverge at one entry.
     pub(super) async fn odd_outcome(&mut self) -> Option<u64> {
         let cluster = self.cluster;
         let _operator = cluster.operator.try_lock().ok()?;
@@ -161,7 +165,7 @@ impl ActiveFault<'_> {
         victims
     }
 
-    /// The node's status of TamperLock, if all is whole and a majority is left without it.
+    /// Returns the node's TamperLock status if all replicas are intact and the other nodes form a majority.
     async fn whole_status(&self) -> Option<Value> {
         let end = Instant::now() + TAKE_LIMIT;
         while self.cluster.count() >= 3 && Instant::now() < end {
@@ -174,8 +178,9 @@ impl ActiveFault<'_> {
         None
     }
 
-    /// Waits until nothing is left of it. Returns the nodes that had it: a snapshot passes an odd outcome on. `None`: a merge or a crash has
-    /// undone it before anybody could notice.
+    /// Waits until the tampering is repaired. Returns the affected nodes, which can be several because a snapshot
+    /// propagates divergent state. Returns `None` if a compaction or a crash undid the tampering before it could be
+    /// detected.
     async fn await_healed(&self, tampering: &Tampering, before: &Value) -> Option<u64> {
         let (cluster, name) = (self.cluster, self.cluster.node(self.node).name.clone());
         let mut victims = Self::node_bit(self.node);
@@ -200,7 +205,7 @@ impl ActiveFault<'_> {
                 return (rebuilt.is_some() || victims.count_ones() > 1).then_some(victims);
             }
             if began.elapsed() > HEAL_LIMIT {
-                let why = format!("{name} is not healed; odd states: {states:?}; {status}");
+                let why = format!("{name} was not repaired; diverged nodes: {states:?}; {status}");
                 cluster.report_violation("HEALED", why);
                 return Some(victims);
             }
@@ -211,11 +216,12 @@ impl ActiveFault<'_> {
         }
     }
 
-    /// Orders the rebuilds that nodes wait for, or else asks for the seal that finds a silent difference. Returns whether it did.
+    /// Requests the rebuilds that need an operator, or a seal to reveal an undetected divergence. Returns whether any
+    /// request was sent.
     async fn operate(&self, tampering: &Tampering, states: &[Option<bool>], victims: u64) -> bool {
         let (cluster, names) = (self.cluster, self.cluster.names());
         let is_honest = |at: &usize| states[*at] == Some(false);
-        // A node that serves its keys may have its copy of the members in quarantine.
+        // Avoid the target node: it can serve keys while its replica of the meta group is quarantined.
         let honest = (0..cluster.count()).filter(is_honest);
         let Some(honest) = honest.min_by_key(|at| *at == self.node) else {
             return false;
@@ -229,7 +235,7 @@ impl ActiveFault<'_> {
             let (name, from) = (&names[at], &names[honest]);
             let waits = |copy: &Value| copy["quarantine"]["healing"] == "needs_operator";
             if copies(&status, name).any(waits) || is_undecided && states[at] == Some(true) {
-                // No one node has all partitions.
+                // With partitions, omit the source, because no single node has all of them.
                 let from = if cluster.has_partitions { String::new() } else { format!("&from={from}") };
                 paths.push(format!("/v1/tamperlock/rebuild?node={name}{from}"));
             }
@@ -239,14 +245,15 @@ impl ActiveFault<'_> {
             paths.push("/v1/tamperlock/seal".into());
         }
         for path in &paths {
-            // If it fails, the next look shows that.
+            // The next poll shows whether the request failed.
             call(cluster, honest, Method::POST, path).await;
         }
         !paths.is_empty()
     }
 }
 
-/// Whether a rebuild says what was wrong. A tree that cannot be opened is named without the file. `is_shared`: other trees may have that file, too.
+/// Returns whether a rebuild reports the correct cause. Only the tree is matched, because the error for a tree that
+/// cannot be opened does not name the file. `is_shared` means that other trees may link the same file.
 fn is_named(rebuilt: &Value, tampering: &Tampering, is_shared: bool) -> bool {
     let text = rebuilt["cause_text"].as_str().unwrap_or_default();
     match (tampering, rebuilt["cause"].as_str()) {
@@ -254,7 +261,7 @@ fn is_named(rebuilt: &Value, tampering: &Tampering, is_shared: bool) -> bool {
             let tree = table.ancestors().nth(2).unwrap_or(table);
             is_shared || text.contains(&*tree.to_string_lossy())
         }
-        // An order: other faults have left no majority to outvote it.
+        // The cause is "ordered" if other faults left no majority to outvote the replica.
         (Tampering::Leaf | Tampering::Pair, Some("outvoted" | "ordered")) => true,
         _ => false,
     }

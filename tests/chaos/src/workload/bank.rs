@@ -1,4 +1,5 @@
-//! Banks, one for each generation: clients move money between its accounts, whose sum must stay the same.
+//! The bank workload, with one bank per generation. Clients transfer money between accounts, and the total must remain
+//! constant.
 
 use super::{Object, Worker, lock, no_effect_yet, unreadable};
 use crate::client::{Compare, Failure, Reply, Request, Step};
@@ -39,7 +40,7 @@ impl Worker {
         };
         match state {
             None => self.open_bank(generation).await,
-            // It stays so if the outcome of opening it is unknown.
+            // The bank stays in this state if the outcome of creating its accounts is unknown.
             Some(State::Opening) => self.counter().await,
             Some(State::Open) => match self.random.below(100) {
                 0..=64 => self.transfer(generation).await,
@@ -54,7 +55,7 @@ impl Worker {
     }
 
     async fn open_bank(&mut self, generation: u64) -> bool {
-        // Before the request, so that it is read at the end even if the outcome is unknown.
+        // Register the bank first, so that it is read at the end even if the request's outcome is unknown.
         self.workload.add_object(Object::Bank(generation));
         let bank = self.bank_name(generation);
         let accounts: BTreeMap<String, i64> = (0..ACCOUNTS).map(|number| (account(number), FIRST_BALANCE)).collect();

@@ -1,4 +1,4 @@
-//! Counters: the version of a key, which every write increments, also one that is applied twice.
+//! The counter workload. A counter is a key's version, so a write that is applied twice increments it twice.
 
 use super::{COUNTERS, Object, Worker};
 use crate::client::{Condition, Reply, Request};
@@ -14,7 +14,7 @@ impl Worker {
         let call = Call::Increment { counter: counter.clone(), amount: 1 };
         let value = self.unique().to_string();
         let request = Request::Put(counter, value, Condition::None);
-        // Mostly with a key, since this is to find retries that are applied twice.
+        // Usually use an idempotency key, because this workload is meant to detect retries that are applied twice.
         let keyed = self.random.percent(80);
         self.record(call, &request, keyed, |_, reply| match reply {
             Reply::Written(revision) => Some(Answer::Incremented { value: None, revision: Some(revision) }),
@@ -25,7 +25,7 @@ impl Worker {
 
     pub(super) async fn read_counter(&mut self, counter: &str) -> bool {
         let call = Call::CounterRead { counter: counter.to_owned(), consistency: Consistency::Linearizable };
-        // As a range, which has the version in both APIs; the name is no prefix of another one.
+        // Use a range read, which returns the version in both APIs. No name is a prefix of another.
         let request = Request::Range { prefix: counter.to_owned(), consistency: Consistency::Linearizable };
         self.record(call, &request, false, |_, reply| match reply {
             Reply::Items(items) => Some(Answer::Count { value: items.first().map_or(0, |item| item.version) }),

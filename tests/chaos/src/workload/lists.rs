@@ -1,16 +1,16 @@
-//! Lists: transactions that read several of them, and append to them, atomically.
+//! The list-append workload, whose transactions atomically read and append to several lists.
 //!
-//! The database has no append: a client reads the lists, and writes longer ones if none has changed.
+//! The database has no append operation, so a client reads the lists and writes the extended lists if none has changed.
 
 use super::{LISTS, Object, Worker, no_effect_yet, unreadable};
 use crate::client::{Compare, Failure, Reply, Request, Step};
 use mareedb_history::{Answer, Call, Micro};
 use std::collections::BTreeMap;
 
-/// Attempts at a transaction, which fails if a list has changed.
+/// Maximum number of attempts per transaction. An attempt fails if a list has changed.
 const ATTEMPTS: u32 = 4;
 
-/// The lists that were read: their elements and revisions, by key.
+/// The elements and revision of each list that was read, by key.
 type Known = BTreeMap<String, (Vec<u64>, u64)>;
 
 fn parse(value: &str) -> Option<Vec<u64>> {
@@ -27,7 +27,7 @@ impl Worker {
         let mut steps = Vec::new();
         for _ in 0..=self.random.below(3) {
             let key = self.name("l", LISTS);
-            // A transaction of the database can write each key only once.
+            // A database transaction can write each key only once.
             let appended = |step: &Micro| matches!(step, Micro::Append { key: of, .. } if *of == key);
             if self.random.percent(55) && !steps.iter().any(appended) {
                 self.workload.add_object(Object::List(key.clone()));
@@ -99,7 +99,7 @@ impl Worker {
     }
 }
 
-/// The transaction that does the steps if no list has changed since `known` was read.
+/// Builds a transaction that performs the steps if no list has changed since `known` was read.
 fn plan(steps: &[Micro], known: &Known) -> (Vec<Compare>, Vec<Step>) {
     let compare = known.iter().map(|(key, (_, revision))| Compare::Revision(key.clone(), *revision));
     let operations = steps.iter().map(|step| match step {

@@ -1,7 +1,7 @@
-//! The operations of clients in a round, and how they are recorded.
+//! Generates and records the client operations of a round.
 //!
-//! Objects get new names every few seconds (a generation), so that their histories stay short enough for the checkers. A client's choices depend on
-//! the seed and its number.
+//! Objects get new names every few seconds (a generation), so that their histories stay short enough for the checkers.
+//! A client's choices depend on the seed and on the client's number.
 
 mod bank;
 mod counter;
@@ -17,11 +17,11 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
-/// Time after which new names are used.
+/// Interval at which the clients switch to new object names.
 const GENERATION: Duration = Duration::from_secs(2);
-/// Generations that the set over a border lasts.
+/// Lifetime, in generations, of the set that spans a partition boundary.
 const LONG_SET_GENERATIONS: u64 = 5;
-/// Clients of a node for the following numbers of objects, which grow with more clients.
+/// Number of clients per node that the object counts below assume. The counts scale up with more clients.
 const USUAL_CLIENTS: u64 = 4;
 /// Number of objects of each kind in a generation.
 const REGISTERS: u64 = 10;
@@ -29,14 +29,15 @@ const SETS: u64 = 2;
 const COUNTERS: u64 = 3;
 const LISTS: u64 = 6;
 
-/// A violation that is planted to test the checks.
+/// A deliberate bug that tests the checks themselves.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
 pub enum PlantedFault {
-    /// There is none.
+    /// Plant no bug.
     None,
-    /// An acknowledged put is removed from later answers. It is another one each second, since a concurrent delete might explain one.
+    /// Hide an acknowledged put from later reads. A new put is chosen every second, because a concurrent delete could
+    /// explain a single loss.
     LostWrite,
-    /// The nodes read a range at the oldest revision of its partitions (PART-6).
+    /// Make the nodes read a range at the oldest revision of its partitions (PART-6).
     ScanAtOldestClock,
 }
 
@@ -50,20 +51,21 @@ pub struct Workload {
     began: Instant,
     stop: AtomicBool,
     banks: Mutex<BTreeMap<u64, bank::State>>,
-    /// All objects that were written, which are read at the end.
+    /// All objects that were written. They are read back at the end of the round.
     objects: Mutex<BTreeSet<Object>>,
-    /// With partitions one bank serves the whole round, and one set lasts long: both are then over a border for long.
+    /// Whether the cluster has partitions. If so, one bank is used for the whole round and one set is long-lived, so
+    /// that both span a partition boundary for a long time.
     has_partitions: bool,
     planted: PlantedFault,
     lost: Mutex<Option<Lost>>,
 }
 
-/// The put that is removed from answers.
+/// The put that is hidden from reads to simulate a lost write.
 struct Lost {
     key: String,
     value: String,
     at: Instant,
-    /// Whether it was removed from any answer.
+    /// Whether the put was hidden from at least one read.
     was_hidden: bool,
 }
 
@@ -77,11 +79,11 @@ enum Object {
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().expect("nobody panics while holding it")
+    mutex.lock().expect("the mutex is not poisoned")
 }
 
 impl Workload {
-    /// The state for a new round; `clients`: for each node.
+    /// Creates the state for a new round. `clients` is the number of clients per node.
     pub fn new(
         label: String,
         recorder: Recorder,
@@ -105,7 +107,7 @@ impl Workload {
         })
     }
 
-    /// Ends the clients after their current operations.
+    /// Stops the clients after their current operations.
     pub fn stop(&self) {
         self.stop.store(true, Ordering::Relaxed);
     }
@@ -119,13 +121,14 @@ impl Workload {
         format!("{}/long{:03}", self.label, generation / LONG_SET_GENERATIONS)
     }
 
-    /// A key in the middle of each long set of a round.
+    /// Returns a split key in the middle of each long-lived set of a round.
     pub(crate) fn first_borders(&self, load: Duration) -> BTreeSet<String> {
         let generations = 0..load.as_secs().div_ceil(GENERATION.as_secs());
         generations.map(|generation| format!("{}/3", self.long_set(generation))).collect()
     }
 
-    /// A key within the bank or a set, or among the counters, lists, registers or programs' keys, that are used now or soon.
+    /// Picks a split key among the keys that are or will soon be in use: within the bank or a set, or among the
+    /// counters, lists, registers or programs' keys.
     pub(crate) fn draw_border(&self, random: &mut Random) -> String {
         let (label, generation) = (&self.label, self.generation() + random.below(2));
         match random.below(10) {
@@ -142,7 +145,7 @@ impl Workload {
         lock(&self.objects).insert(object);
     }
 
-    /// Called after a put: whether this one is to be the lost write.
+    /// Decides whether an acknowledged put becomes the lost write, and returns `true` if so.
     fn plant_loss(&self, key: &str, value: &str) -> bool {
         let mut lost = lock(&self.lost);
         let since = lost.as_ref().map_or(self.began, |lost| lost.at);
@@ -153,7 +156,7 @@ impl Workload {
         false
     }
 
-    /// If no read would have shown the lost write, the next put is lost.
+    /// Makes the next put the lost write if no read has been affected by the current one.
     fn plant_again_if_unseen(&self) {
         let mut lost = lock(&self.lost);
         if lost.as_ref().is_some_and(|lost| !lost.was_hidden) {
@@ -161,7 +164,7 @@ impl Workload {
         }
     }
 
-    /// The value that a read is to return: none if it is the lost write's.
+    /// Filters the result of a read, returning `None` in place of the lost write's value.
     fn hide_lost(&self, key: &str, value: Option<String>) -> Option<String> {
         let mut lost = lock(&self.lost);
         match lost.as_mut() {
@@ -174,21 +177,21 @@ impl Workload {
     }
 }
 
-/// A client with its random numbers, and what it has read and written.
+/// A client with its random number generator and its record of reads and writes.
 struct Worker {
     workload: Arc<Workload>,
     client: Client,
     random: Random,
     generation: u64,
-    /// Whether it only does reads with a limit (LIN-4). At a node that is cut off, whoever does anything else waits, and sees little of what the node
-    /// shows.
+    /// Whether the worker performs only bounded-staleness reads (LIN-4). Other operations block on an isolated node, so
+    /// a mixed workload would rarely observe that node's data.
     reads_recent: bool,
     /// Last known value and revision of each register of the generation.
     seen: BTreeMap<String, (String, u64)>,
     written: u64,
 }
 
-/// Runs a client until the workload is stopped, with at most `per_s` operations a second.
+/// Runs a client until the workload is stopped, with at most `per_s` operations per second.
 pub async fn run_client(workload: Arc<Workload>, client: Client, random: Random, per_s: f64) {
     let mut worker = Worker::new(workload, client, random);
     let pace = Duration::from_secs_f64(1.0 / per_s);
@@ -201,7 +204,7 @@ pub async fn run_client(workload: Arc<Workload>, client: Client, random: Random,
     }
 }
 
-/// Reads all objects of the round; returns those that could not be read within `limit`.
+/// Reads all objects of the round. Returns those that could not be read within `limit`.
 pub async fn read_all(workload: Arc<Workload>, client: Client, random: Random, limit: Duration) -> Vec<String> {
     let objects = std::mem::take(&mut *lock(&workload.objects));
     let mut worker = Worker::new(workload, client, random);
@@ -223,7 +226,7 @@ impl Worker {
         Worker { workload, client, random, generation: 0, reads_recent: false, seen: BTreeMap::new(), written: 0 }
     }
 
-    /// Reads an object of any generation; `false`: there was no answer.
+    /// Reads an object of any generation. Returns whether the read succeeded.
     async fn read(&mut self, object: &Object) -> bool {
         match object {
             Object::Register(key) => self.get(key, Consistency::Linearizable).await,
@@ -234,7 +237,7 @@ impl Worker {
         }
     }
 
-    /// Does a random operation; `false`: there was no answer.
+    /// Performs a random operation. Returns whether it succeeded.
     async fn step(&mut self) -> bool {
         let generation = self.workload.generation();
         if generation != self.generation {
@@ -242,7 +245,7 @@ impl Worker {
             self.reads_recent = self.random.percent(25);
             self.seen.clear();
         }
-        // Only a range read can show this fault, and a busy machine would do too few of them among all other operations.
+        // Only range reads expose this bug, and the mixed workload would issue too few of them on a busy machine.
         if self.workload.planted == PlantedFault::ScanAtOldestClock {
             return self.set().await;
         }
@@ -260,30 +263,32 @@ impl Worker {
         }
     }
 
-    /// A random name of this generation; with the usual clients there are `of`. All have the same length: none is a prefix of another.
+    /// Picks a random object name in the current generation. With the default number of clients there are `count`
+    /// names. All have the same length, so none is a prefix of another.
     fn name(&mut self, family: &str, of: u64) -> String {
         let number = self.random.below(of * self.workload.clients.max(USUAL_CLIENTS) / USUAL_CLIENTS);
         let Workload { label, .. } = &*self.workload;
         format!("{label}/{}/{family}{number:04}", self.generation)
     }
 
-    /// A number that no other operation of this round uses.
+    /// Returns a number that no other operation of this round uses.
     fn unique(&mut self) -> u64 {
         self.written += 1;
         (self.client.number << 32) | self.written
     }
 
-    /// Whether a write gets an idempotency key, so that it can be retried: half of them do.
+    /// Decides whether a write gets an idempotency key, which makes it retryable. Half of the writes do.
     fn draw_keyed(&mut self) -> bool {
         self.random.percent(50)
     }
 
-    /// A limit for reads that may be a little old (LIN-4). Objects have new names before a longer one would say anything.
+    /// Picks a staleness bound (LIN-4). A longer bound would test nothing, because objects get new names before it
+    /// elapses.
     fn draw_staleness(&mut self) -> Consistency {
         Consistency::MaxStalenessMs(self.random.between((1, 1000)))
     }
 
-    /// Sends a request and records it as `call`; `answer` converts the reply. `false`: there was none.
+    /// Sends a request and records it as `call`, using `convert` to translate the reply. Returns whether it succeeded.
     async fn record(
         &mut self,
         call: Call,
@@ -299,13 +304,13 @@ impl Worker {
         self.finish(pending, done)
     }
 
-    /// Records the outcome of an operation; `false`: there was no answer.
+    /// Records the outcome of an operation. Returns whether it succeeded.
     fn finish(&self, pending: Pending, done: Result<Answer, Failure>) -> bool {
         let answered = done.is_ok();
         pending.finish(match done {
             Ok(answer) => Outcome::Ok(answer),
             Err(Failure::NoEffect(code)) => Outcome::Failed(code),
-            Err(Failure::Refused) => Outcome::Failed("nobody listens".to_owned()),
+            Err(Failure::Refused) => Outcome::Failed("connection refused".to_owned()),
             Err(Failure::Unknown(why)) => Outcome::Unknown(why),
             Err(Failure::Unreadable(why)) => {
                 self.client.report_unreadable(why.clone());
@@ -321,12 +326,12 @@ impl Worker {
     }
 }
 
-/// The failure for a reply of the wrong kind, or with a value that no client has written.
+/// Returns the failure for a reply of the wrong kind, or with a value that no client has written.
 fn unreadable() -> Failure {
-    Failure::Unreadable("an answer that nobody can read".to_owned())
+    Failure::Unreadable("the response has an unexpected type or value".to_owned())
 }
 
-/// The failure of a read before the write: the operation had no effect.
+/// Converts the failure of a read that precedes an operation's write. The operation cannot have taken effect yet.
 fn no_effect_yet(failure: Failure) -> Failure {
     match failure {
         Failure::Unknown(why) => Failure::NoEffect(why),

@@ -1,4 +1,4 @@
-//! Registers: keys that are written, read, deleted, and compared and swapped.
+//! The register workload: put, get, delete and compare-and-swap on single keys.
 
 use super::{Object, REGISTERS, Worker, unreadable};
 use crate::client::{Compare, Condition, Failure, Item, Reply, Request, Step};
@@ -81,12 +81,12 @@ impl Worker {
         done
     }
 
-    /// An upload that ends early, which must have no effect.
+    /// Sends a truncated put, which must have no effect.
     async fn put_and_cut(&mut self, key: &str) -> bool {
         let value = self.unique().to_string();
         let pending = self.start(Call::Put { key: key.to_owned(), value: value.clone() });
         self.client.put_and_cut(key, &value).await;
-        let cut = Failure::NoEffect("the upload was cut off".to_owned());
+        let cut = Failure::NoEffect("the upload was truncated".to_owned());
         self.finish(pending, Err(cut))
     }
 
@@ -101,7 +101,7 @@ impl Worker {
         .await
     }
 
-    /// Compare-and-swap by value, or by revision, which is equivalent since no value is written twice.
+    /// Performs a compare-and-swap by value or by revision. The two are equivalent, because no value is written twice.
     async fn swap(&mut self, key: &str) -> bool {
         let seen = self.seen.get(key).cloned();
         let new = self.unique().to_string();
@@ -136,7 +136,7 @@ impl Worker {
         if let Ok((_, revision)) = swapped {
             match revision {
                 Some(revision) => self.seen.insert(key.to_owned(), (new, revision)),
-                // The value that it knows is outdated.
+                // The cached value is stale.
                 None => self.seen.remove(key),
             };
         }

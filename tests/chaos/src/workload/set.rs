@@ -1,4 +1,4 @@
-//! Sets: each element is a key, and the set is read as a range.
+//! The set workload. Each element is a key, and the set is read as a range.
 
 use super::{Object, SETS, Worker};
 use crate::client::{Condition, Reply, Request};

@@ -1,48 +1,52 @@
-//! Writes histories as Jepsen's EDN, for outside checkers such as knossos and elle.
+//! Writes histories in Jepsen's EDN format, for external checkers such as Knossos and Elle.
 //!
-//! One map for each line, ordered by time: `:invoke` when an operation begins, then `:ok`, `:fail` or `:info` (unknown). After `:info` a client has a new
-//! process number, since in Jepsen a process ends with that. As there, a compare-and-swap whose condition did not hold is a `:fail`.
+//! The output has one map per line, in time order: `:invoke` when an operation starts, then `:ok`, `:fail` or `:info`
+//! (unknown outcome). A client gets a new process number after `:info`, because that terminates a Jepsen process. As in
+//! Jepsen, a compare-and-swap whose condition did not hold is a `:fail`.
 //!
-//! | call | `:f` | `:value` |
+//! | Call | `:f` | `:value` |
 //! |---|---|---|
-//! | get, put, delete, compare-and-swap | `:read`, `:write`, `:write`, `:cas` | the value or `nil`; for a cas `[expected new]` |
+//! | get, put, delete | `:read`, `:write`, `:write` | the value or `nil` |
+//! | compare-and-swap | `:cas` | `[expected new]` |
 //! | lists | `:txn` | `[[:append "x" 1] [:r "x" [1]]]` |
 //! | set | `:add`, `:read` | the element; `#{1 2}` |
 //! | counter | `:add`, `:read` | the number |
 //! | bank | `:transfer`, `:read` | `{:from "a" :to "b" :amount 1}`; `{"a" 1 "b" 2}` |
 //!
-//! [`Scope::All`] writes all operations, with the object's name beside each value (`["x" value]`) as Jepsen does for independent keys, except for lists.
-//! [`Scope::One`] writes one object in the plain form that the checkers read. Stale reads have the `:f` `:stale-read`, those with a limit
-//! `:recent-read`, and reads at a revision `:past-read`; [`Scope::One`] leaves them out, since outside checkers have no model for them.
+//! [`Scope::All`] writes all operations. Except for lists, it pairs each value with the object's name (`["x" value]`),
+//! as Jepsen does for independent keys. [`Scope::One`] writes one object in the plain form that the checkers expect.
+//!
+//! `:f` is `:stale-read` for stale reads, `:recent-read` for bounded-staleness reads, and `:past-read` for reads at a
+//! revision. [`Scope::One`] omits these reads, because external checkers have no model for them.
 
 use crate::{Answer, Call, Consistency, History, Micro, Object, Operation, Outcome};
 use std::collections::HashMap;
 use std::fmt::Write as _;
 use std::io::{self, Write};
 
-/// The operations that are written.
+/// Selects the operations to write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Scope<'a> {
-    /// Those of all objects.
+    /// The operations on all objects.
     All,
-    /// Those of one object.
+    /// The operations on one object.
     One(Object<'a>),
 }
 
-/// The beginning or the end of an operation.
+/// The start or end of an operation.
 struct Event<'a> {
     at_ns: u64,
-    /// Its rank among the events of the same time.
+    /// Breaks ties between events with the same timestamp.
     place: u64,
     is_start: bool,
     process: u64,
     operation: &'a Operation,
 }
 
-/// Writes a history.
+/// Writes a history as EDN.
 ///
 /// # Errors
-/// Those of the writer.
+/// Returns any error from the writer.
 pub fn write(to: &mut impl Write, history: &History, scope: Scope<'_>) -> io::Result<()> {
     for (index, event) in events(history, scope).iter().enumerate() {
         let kind = if event.is_start { "invoke" } else { outcome(event.operation) };
@@ -93,14 +97,15 @@ fn events<'a>(history: &'a History, scope: Scope<'_>) -> Vec<Event<'a>> {
 
 /// A client's state while its operations are written.
 struct Client {
-    /// Its current process number.
+    /// The client's current process number.
     number: u64,
-    /// When its last operation ended, and the rank of that event.
+    /// The end time of the client's last operation, and the rank of that event.
     last: Option<(u64, u64)>,
 }
 
 impl Client {
-    /// The rank of its next start. At the same time starts come before ends, so that operations that can be concurrent are, except those of one client.
+    /// Returns the rank of the client's next start event. At equal timestamps, starts sort before ends so that the
+    /// operations count as concurrent, unless they belong to the same client.
     fn start_rank(&self, at_ns: u64) -> u64 {
         match self.last {
             Some((last_ns, place)) if last_ns == at_ns => place + 1,
@@ -144,7 +149,7 @@ fn function(call: &Call) -> &'static str {
     }
 }
 
-/// Whether outside checkers have a model for the operation.
+/// Returns whether external checkers have a model for the operation.
 fn is_standard(call: &Call) -> bool {
     !matches!(function(call), "recent-read" | "stale-read" | "past-read" | "open")
 }
@@ -218,7 +223,7 @@ fn joined(elements: &[u64]) -> String {
     texts.join(" ")
 }
 
-/// A string as EDN writes it.
+/// Formats `text` as an EDN string literal.
 fn quoted(text: &str) -> String {
     let mut out = String::with_capacity(text.len() + 2);
     out.push('"');
@@ -245,10 +250,10 @@ mod tests {
     }
 
     fn text(operations: Vec<Operation>, scope: Scope<'_>) -> String {
-        let history = History::new(operations).expect("a history");
+        let history = History::new(operations).expect("the history should be valid");
         let mut bytes = Vec::new();
-        write(&mut bytes, &history, scope).expect("written");
-        String::from_utf8(bytes).expect("text")
+        write(&mut bytes, &history, scope).expect("write failed");
+        String::from_utf8(bytes).expect("invalid UTF-8")
     }
 
     fn sample() -> Vec<Operation> {

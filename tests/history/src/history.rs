@@ -1,48 +1,49 @@
-//! A complete history, in the order in which its operations began.
+//! A complete history, ordered by the start time of its operations.
 
 use crate::{Object, Operation, Outcome};
 use std::collections::{BTreeMap, HashMap};
 
-/// All operations of a run, ordered by their start.
+/// All operations of a run, ordered by start time.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct History {
     operations: Vec<Operation>,
 }
 
-/// Why operations are not a valid history, so that they cannot be checked.
+/// The reason why operations do not form a valid history and cannot be checked.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum HistoryError {
-    /// An operation ends before it begins, has an outcome without an end, or an answer that does not fit its call.
-    #[error("an operation that cannot be: {why}: {operation:?}")]
+    /// An operation ends before it starts, has an outcome but no end time, or has a response that does not match its
+    /// call.
+    #[error("invalid operation: {why}: {operation:?}")]
     Impossible {
-        /// What is wrong with it.
+        /// The reason why the operation is invalid.
         why: &'static str,
         /// The operation.
         operation: Box<Operation>,
     },
-    /// A client began an operation before its last one had ended.
-    #[error("two operations of process {process} overlap: from {first_ns} ns and from {second_ns} ns")]
+    /// A client started an operation before its previous one ended.
+    #[error("two operations of process {process} overlap: they start at {first_ns} ns and {second_ns} ns")]
     Overlap {
         /// The client's number.
         process: u64,
-        /// When the first one began.
+        /// The start time of the first operation.
         first_ns: u64,
-        /// When the second one began.
+        /// The start time of the second operation.
         second_ns: u64,
     },
 }
 
 impl History {
-    /// A history of these operations, which may be in any order.
+    /// Creates a history from operations in any order.
     ///
     /// # Errors
-    /// An operation is inconsistent, or two of one process overlap.
+    /// Returns an error if an operation is inconsistent, or if two operations of one process overlap.
     pub fn new(mut operations: Vec<Operation>) -> Result<History, HistoryError> {
         operations.sort_by_key(|operation| (operation.start_ns, operation.end_ns));
         let mut last: HashMap<u64, (u64, u64)> = HashMap::new();
         for operation in &operations {
             check(operation)?;
-            // Without an end the client has given up at an unknown time, and may have gone on at once.
+            // Without an end time, the client gave up at an unknown time and may have continued immediately.
             let until = operation.end_ns.unwrap_or(operation.start_ns);
             let previous = last.insert(operation.process, (operation.start_ns, until));
             if let Some((first_ns, until)) = previous
@@ -58,12 +59,12 @@ impl History {
         Ok(History { operations })
     }
 
-    /// All operations, ordered by their start.
+    /// Returns all operations, ordered by start time.
     pub fn operations(&self) -> &[Operation] {
         &self.operations
     }
 
-    /// The operations of each object, ordered by their start.
+    /// Returns the operations on each object, ordered by start time.
     pub fn by_object(&self) -> BTreeMap<Object<'_>, Vec<&Operation>> {
         let mut objects: BTreeMap<Object<'_>, Vec<&Operation>> = BTreeMap::new();
         for operation in &self.operations {
@@ -75,9 +76,9 @@ impl History {
 
 fn check(operation: &Operation) -> Result<(), HistoryError> {
     let why = match (&operation.outcome, operation.end_ns) {
-        (_, Some(end_ns)) if end_ns < operation.start_ns => "it ends before it begins",
-        (Outcome::Ok(_) | Outcome::Failed(_), None) => "it has an outcome and no end",
-        (Outcome::Ok(answer), _) if !operation.call.takes(answer) => "its answer belongs to another call",
+        (_, Some(end_ns)) if end_ns < operation.start_ns => "it ends before it starts",
+        (Outcome::Ok(_) | Outcome::Failed(_), None) => "it has an outcome but no end time",
+        (Outcome::Ok(answer), _) if !operation.call.takes(answer) => "its response does not match its call",
         _ => return Ok(()),
     };
     Err(HistoryError::Impossible { why, operation: Box::new(operation.clone()) })
@@ -102,7 +103,7 @@ mod tests {
     #[test]
     fn operations_are_ordered_and_those_of_a_process_must_not_overlap() {
         let history = History::new(vec![operation(1, 20, None), operation(2, 5, Some(30)), operation(1, 0, Some(20))])
-            .expect("a history");
+            .expect("the history should be valid");
         let starts: Vec<u64> = history.operations().iter().map(|o| o.start_ns).collect();
         assert_eq!(starts, [0, 5, 20]);
         let overlap = History::new(vec![operation(1, 0, Some(20)), operation(1, 19, None)]);

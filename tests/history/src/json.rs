@@ -1,11 +1,11 @@
-//! Histories as JSON lines: one [`Operation`] a line, in any order.
+//! Reads and writes histories as JSON Lines: one [`Operation`] per line, in any order.
 
 use crate::{History, HistoryError, Operation};
 use std::fs::File;
 use std::io::{self, BufRead, BufReader, Write};
 use std::path::{Path, PathBuf};
 
-/// Why a file cannot be read as a history.
+/// An error from reading a history file.
 #[derive(Debug, thiserror::Error)]
 pub enum ReadError {
     /// The file cannot be opened or read.
@@ -13,25 +13,25 @@ pub enum ReadError {
     Io {
         /// The file.
         path: PathBuf,
-        /// What went wrong.
+        /// The underlying I/O error.
         source: io::Error,
     },
-    /// A line is not an operation.
+    /// A line cannot be parsed as an operation.
     #[error("{}:{line}: {source}", path.display())]
     Line {
         /// The file.
         path: PathBuf,
-        /// The line, from 1.
+        /// The line number, starting at 1.
         line: u64,
-        /// What is wrong with it.
+        /// The parse error.
         source: serde_json::Error,
     },
-    /// The operations do not make a history.
+    /// The operations do not form a valid history.
     #[error("{}: {source}", path.display())]
     History {
         /// The file.
         path: PathBuf,
-        /// What is wrong with it.
+        /// The validation error.
         source: HistoryError,
     },
 }
@@ -39,7 +39,7 @@ pub enum ReadError {
 /// Writes an operation as one line.
 ///
 /// # Errors
-/// Those of the writer.
+/// Returns any error from the writer.
 pub fn write(to: &mut impl Write, operation: &Operation) -> io::Result<()> {
     serde_json::to_writer(&mut *to, operation)?;
     to.write_all(b"\n")
@@ -54,10 +54,10 @@ pub struct Lines {
 }
 
 impl Lines {
-    /// Opens a file.
+    /// Opens a history file.
     ///
     /// # Errors
-    /// It cannot be opened.
+    /// Returns an error if the file cannot be opened.
     pub fn open(path: &Path) -> Result<Lines, ReadError> {
         let file = File::open(path).map_err(|source| ReadError::Io { path: path.to_owned(), source })?;
         Ok(Lines { path: path.to_owned(), file: BufReader::with_capacity(1 << 20, file), line: 0, text: String::new() })
@@ -97,7 +97,7 @@ impl Iterator for Lines {
 /// Reads a whole file into a history.
 ///
 /// # Errors
-/// The file cannot be read, a line is malformed, or the operations do not make a history.
+/// Returns an error if the file cannot be read, a line is malformed, or the operations do not form a valid history.
 pub fn read(path: &Path) -> Result<History, ReadError> {
     let operations: Vec<Operation> = Lines::open(path)?.collect::<Result<_, _>>()?;
     History::new(operations).map_err(|source| ReadError::History { path: path.to_owned(), source })
@@ -142,30 +142,30 @@ mod tests {
 
     #[test]
     fn what_is_written_is_read_back() {
-        let folder = tempfile::tempdir().expect("a folder");
+        let folder = tempfile::tempdir().expect("failed to create a temporary directory");
         let path = folder.path().join("h.jsonl");
         let mut bytes = Vec::new();
         for operation in sample() {
-            write(&mut bytes, &operation).expect("written");
+            write(&mut bytes, &operation).expect("write failed");
         }
-        std::fs::write(&path, &bytes).expect("written");
-        assert_eq!(read(&path).expect("a history").operations(), sample());
-        let text = String::from_utf8(bytes).expect("text");
+        std::fs::write(&path, &bytes).expect("write failed");
+        assert_eq!(read(&path).expect("the history should be valid").operations(), sample());
+        let text = String::from_utf8(bytes).expect("invalid UTF-8");
         assert!(text.contains(r#""revision":"18446744073709551614""#), "{text}");
     }
 
     #[test]
     fn a_malformed_line_is_reported_with_file_and_number() {
-        let folder = tempfile::tempdir().expect("a folder");
+        let folder = tempfile::tempdir().expect("failed to create a temporary directory");
         let path = folder.path().join("h.jsonl");
         let mut bytes = Vec::new();
-        write(&mut bytes, &sample()[0]).expect("written");
+        write(&mut bytes, &sample()[0]).expect("write failed");
         bytes.extend_from_slice(b"\n{\"process\":1,\n");
-        std::fs::write(&path, &bytes).expect("written");
-        let error = read(&path).expect_err("a malformed line").to_string();
+        std::fs::write(&path, &bytes).expect("write failed");
+        let error = read(&path).expect_err("a malformed line should be rejected").to_string();
         assert!(error.starts_with(&format!("{}:3: ", path.display())), "{error}");
-        std::fs::write(&path, b"{\"proces\":1}\n").expect("written");
-        let error = read(&path).expect_err("an unknown field").to_string();
+        std::fs::write(&path, b"{\"proces\":1}\n").expect("write failed");
+        let error = read(&path).expect_err("an unknown field should be rejected").to_string();
         assert!(error.contains("proces"), "{error}");
     }
 }

@@ -1,18 +1,20 @@
-//! Histories of clients' operations, and checkers that find violations in them.
+//! Histories of client operations, and checkers that find violations in them.
 //!
-//! A client records each operation with a [`Recorder`]: the request, its time, and the outcome. Afterwards the [`History`] is checked against what the
-//! database promises. Nothing here depends on how the database works, on a network, or on a clock but the recorder's, so that the chaos runner and the
-//! simulation use the same checkers.
+//! A client records the request, times and outcome of each operation with a [`Recorder`]. The resulting [`History`] is
+//! then checked against the database's guarantees. This crate does not depend on the database's implementation, on a
+//! network, or on any clock except the recorder's, so the chaos runner and the simulator share the same checkers.
 //!
-//! # Why there is an own linearizability checker
+//! # Why this crate has its own linearizability checker
 //!
-//! The existing one in Rust, [stateright's](https://docs.rs/stateright), is made for the few operations of a model checker: it does not remember which
-//! states it has tried, copies the rest of the history at each step, allows one open operation for each thread, and answers only yes or no. A chaos run
-//! has hundreds of operations for each key, many of them open for ever, and has to show what is wrong. Porcupine is written in Go, and its ports to Rust
-//! are not maintained. [`linear`] uses the ideas of these and of the papers behind them. Tests compare it with stateright's and with a search of all
-//! orders, on small histories.
+//! The existing Rust checker, in [stateright](https://docs.rs/stateright), is designed for the short histories of a
+//! model checker. It does not memoize visited states, copies the remaining history at each step, allows one pending
+//! operation per thread, and returns only yes or no. A chaos run has hundreds of operations per key, many of which
+//! never complete, and needs an explanation of each violation. Porcupine is written in Go, and its Rust ports are
+//! unmaintained. [`linear`] builds on the ideas of these checkers and the papers behind them. Tests compare it with
+//! stateright and with an exhaustive search on small histories.
 //!
-//! `docs/reliability-checkers.md` lists what each checker finds, and how to use outside checkers on the same histories.
+//! `docs/reliability-checkers.md` lists what each checker finds, and how to run external checkers on the same
+//! histories.
 
 pub mod check;
 pub mod edn;

@@ -1,6 +1,6 @@
-//! `maree-db-history`: checks histories, converts them to EDN, and generates some.
+//! `maree-db-history`: checks and generates histories, and converts them to EDN.
 
-// Its output is its purpose.
+// This command-line tool prints its results to stdout.
 #![allow(clippy::print_stdout)]
 
 use clap::{Parser, Subcommand, ValueEnum};
@@ -13,10 +13,10 @@ use std::io::{self, BufWriter, Write};
 use std::path::PathBuf;
 use std::process::ExitCode;
 
-/// Judges histories of clients' operations.
+/// Check histories of client operations.
 ///
-/// Exit codes: 0 everything was checked and holds; 1 a promise was broken; 2 the file cannot be read or is no history; 3 nothing was
-/// found wrong, and something could not be decided; 64 wrong arguments.
+/// Exit codes: 0 all checks passed; 1 a guarantee was violated; 2 the file is unreadable or not a valid history; 3 no
+/// violation was found, but some checks were inconclusive; 64 invalid arguments.
 #[derive(Parser)]
 #[command(name = "maree-db-history", version, max_term_width = 100)]
 struct Cli {
@@ -26,51 +26,52 @@ struct Cli {
 
 #[derive(Subcommand)]
 enum Command {
-    /// Runs all checkers over a file of JSON lines.
+    /// Run all checkers on a JSON Lines file.
     Check {
-        /// The history.
+        /// The history file.
         file: PathBuf,
-        /// Form of the output.
+        /// The output format.
         #[arg(short, long, value_enum, default_value_t = Format::Text)]
         output: Format,
-        /// Check it in this many pieces, to save memory; without it, as many as its size asks for.
+        /// Split the history into this many chunks to save memory. The default depends on the file size.
         #[arg(long, value_parser = clap::value_parser!(u16).range(1..))]
         pieces: Option<u16>,
-        /// How many positions the search for an order of one key's operations may visit.
+        /// Maximum number of positions that the linearization search may visit per key.
         #[arg(long, default_value_t = Options::default().positions_max)]
         positions: usize,
-        /// Keys lie in several replication groups: do not compare revisions across keys.
+        /// Do not compare revisions across keys. Use this if the keys are in several replication groups.
         #[arg(long)]
         many_groups: bool,
     },
-    /// Writes a file of JSON lines as Jepsen's EDN to standard output.
+    /// Convert a JSON Lines file to Jepsen's EDN and write it to standard output.
     Edn {
-        /// The history.
+        /// The history file.
         file: PathBuf,
-        /// Only one object, in the plain form that knossos and elle read: lists, register:NAME, set:NAME, counter:NAME or bank:NAME.
+        /// Write only this object, in the plain form that Knossos and Elle read: lists, register:NAME, set:NAME,
+        /// counter:NAME or bank:NAME.
         #[arg(long, value_name = "OBJECT")]
         of: Option<String>,
     },
-    /// Makes a history of a correct store, to measure the checkers with.
+    /// Generate a history of a correct store, to benchmark the checkers.
     Generate {
-        /// Where it goes, as JSON lines.
+        /// The JSON Lines file to write.
         file: PathBuf,
-        /// How many operations.
+        /// Number of operations.
         #[arg(long, default_value_t = 1_000_000)]
         operations: u64,
-        /// What all chance follows from.
+        /// Seed for the random number generator.
         #[arg(long, default_value_t = 1)]
         seed: u64,
-        /// How many clients.
+        /// Number of clients.
         #[arg(long, default_value_t = 8, value_parser = clap::value_parser!(u32).range(1..))]
         clients: u32,
     },
 }
 
-/// Form of the output.
+/// The output format.
 #[derive(Clone, Copy, ValueEnum)]
 enum Format {
-    /// For people.
+    /// Human-readable text.
     Text,
     /// One JSON document.
     Json,
@@ -87,7 +88,7 @@ fn main() -> ExitCode {
     let cli = match Cli::try_parse() {
         Ok(cli) => cli,
         Err(error) => {
-            // Help and version come here, too. If they cannot be printed, the error could not be either.
+            // This branch also handles --help and --version. If printing fails, there is no way to report that.
             let _ = error.print();
             return ExitCode::from(if error.use_stderr() { 64 } else { 0 });
         }
@@ -157,7 +158,7 @@ fn object(name: &str) -> Result<Object<'_>, String> {
         Some(("set", name)) => Ok(Object::Set(name)),
         Some(("counter", name)) => Ok(Object::Counter(name)),
         Some(("bank", name)) => Ok(Object::Bank(name)),
-        _ => Err(format!("'{name}' is no object: lists, register:NAME, set:NAME, counter:NAME or bank:NAME")),
+        _ => Err(format!("invalid object '{name}': expected lists, register:NAME, set:NAME, counter:NAME or bank:NAME")),
     }
 }
 
@@ -184,9 +185,9 @@ fn text(reports: &[Report], verdict: Verdict) {
     println!(
         "\n{}",
         match verdict {
-            Verdict::Holds => "Everything was checked and holds.",
-            Verdict::Undecided => "Nothing was found wrong; not everything could be decided.",
-            Verdict::Violated => "A promise was broken.",
+            Verdict::Holds => "All checks passed.",
+            Verdict::Undecided => "No violation was found, but some checks were inconclusive.",
+            Verdict::Violated => "A guarantee was violated.",
         }
     );
 }

@@ -1,8 +1,9 @@
 //! [`Operation`]: a client's request with its times and its outcome.
 //!
-//! Operations are logical. The database has puts, gets, deletes and transactions with conditions; an increment, a transfer or an append to a list is a
-//! read and a conditional transaction there, but one operation with one outcome in a history. The names of sets, counters and banks are the client's,
-//! which can map them to any keys, as long as two names never share one.
+//! Operations are logical. The database offers puts, gets, deletes and conditional transactions. An increment, a
+//! transfer or a list append is implemented as a read followed by a conditional transaction, but a history records it
+//! as one operation with one outcome. The client may map the names of sets, counters and banks to any keys, as long as
+//! two names never share a key.
 
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -12,17 +13,17 @@ use std::fmt;
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Operation {
-    /// Number of the client. It sends one request at a time: the operations of a process never overlap.
+    /// The client's number. A client sends one request at a time, so the operations of a process never overlap.
     pub process: u64,
     /// Name of the node to which the request was sent first.
     pub node: String,
-    /// When it was sent, in ns on the history's clock.
+    /// The time at which the request was sent, in ns on the history's clock.
     pub start_ns: u64,
-    /// When the client had the outcome or gave up, on the same clock; `None`: unknown, because the client died.
+    /// The time at which the client received the outcome or gave up, or `None` if the client died first.
     pub end_ns: Option<u64>,
     /// The request.
     pub call: Call,
-    /// Whether it took effect, with the answer.
+    /// The outcome, including the response.
     pub outcome: Outcome,
 }
 
@@ -30,88 +31,88 @@ pub struct Operation {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case", deny_unknown_fields)]
 pub enum Call {
-    /// Reads a key. Answered with [`Answer::Value`].
+    /// Reads a key. Returns [`Response::Value`].
     Get {
         /// The key.
         key: String,
-        /// How fresh the answer must be.
+        /// The consistency level of the read.
         consistency: Consistency,
     },
-    /// Writes a key. Answered with [`Answer::Written`].
+    /// Writes a key. Returns [`Response::Written`].
     Put {
         /// The key.
         key: String,
-        /// Its new value. It should not be written twice to the same key, so that a read shows which write it saw.
+        /// The new value. It should be unique for the key, so that a read identifies the write that it observed.
         value: String,
     },
-    /// Deletes a key. Answered with [`Answer::Deleted`].
+    /// Deletes a key. Returns [`Response::Deleted`].
     Delete {
         /// The key.
         key: String,
     },
-    /// Writes a key if it has the expected value. Answered with [`Answer::Swapped`], also when the condition did not hold.
+    /// Writes a key if it has the expected value. Returns [`Response::Swapped`], even if the condition did not hold.
     CompareAndSwap {
         /// The key.
         key: String,
-        /// The value that it must have; `None`: it must be absent.
+        /// The expected value, or `None` if the key must be absent.
         expected: Option<String>,
-        /// The value that it gets.
+        /// The new value.
         new: String,
     },
-    /// Appends to lists and reads lists atomically. Answered with [`Answer::Lists`].
+    /// Appends to lists and reads lists atomically. Returns [`Response::Lists`].
     Lists(Vec<Micro>),
-    /// Adds an element to a set. Answered with [`Answer::Written`].
+    /// Adds an element to a set. Returns [`Response::Written`].
     SetAdd {
         /// The set.
         set: String,
         /// The element; a client adds each element at most once.
         element: u64,
     },
-    /// Reads a whole set. Answered with [`Answer::Set`].
+    /// Reads a whole set. Returns [`Response::Set`].
     SetRead {
         /// The set.
         set: String,
-        /// How fresh the answer must be.
+        /// The consistency level of the read.
         consistency: Consistency,
     },
-    /// Adds to a counter, which starts at 0. Answered with [`Answer::Incremented`].
+    /// Adds to a counter, which starts at 0. Returns [`Response::Incremented`].
     Increment {
         /// The counter.
         counter: String,
-        /// What is added.
+        /// The amount to add.
         amount: u64,
     },
-    /// Reads a counter. Answered with [`Answer::Count`].
+    /// Reads a counter. Returns [`Response::Count`].
     CounterRead {
         /// The counter.
         counter: String,
-        /// How fresh the answer must be.
+        /// The consistency level of the read.
         consistency: Consistency,
     },
-    /// Creates all accounts of a bank, before any other operation on it. Answered with [`Answer::Written`].
+    /// Creates all accounts of a bank, before any other operation on it. Returns [`Response::Written`].
     BankOpen {
         /// The bank.
         bank: String,
         /// Opening balance of each account.
         accounts: BTreeMap<String, i64>,
     },
-    /// Moves money between two accounts of a bank. Answered with [`Answer::Written`]; without enough money it has
-    /// [failed](Outcome::Failed).
+    /// Moves money between two accounts of a bank. Returns [`Response::Written`], or [fails](Outcome::Failed) if the
+    /// funds are insufficient.
     Transfer {
         /// The bank.
         bank: String,
-        /// The account that pays.
+        /// The account to debit.
         from: String,
-        /// The account that is paid.
+        /// The account to credit.
         to: String,
-        /// How much, above 0.
+        /// The amount, which must be positive.
         amount: i64,
     },
-    /// Reads all accounts of a bank at one revision. Answered with [`Answer::Accounts`].
+    /// Reads all accounts of a bank at one revision. Returns [`Response::Accounts`].
     BankRead {
         /// The bank.
         bank: String,
-        /// How fresh the answer must be.
+        /// The consistency level of the read.
         consistency: Consistency,
     },
 }
@@ -122,9 +123,9 @@ pub enum Call {
 pub enum Micro {
     /// Appends an element to the end of a list.
     Append {
-        /// The list; an absent one is empty.
+        /// The list. An absent list counts as empty.
         key: String,
-        /// The element. It must not be appended to the same list twice, so that a read shows which append it saw.
+        /// The element. It must be unique within the list, so that a read identifies the append that it observed.
         element: u64,
     },
     /// Reads a list.
@@ -134,22 +135,24 @@ pub enum Micro {
     },
 }
 
-/// How fresh an answer must be.
+/// The consistency level of a read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Consistency {
-    /// It shows every write that was acknowledged before the read began.
+    /// The read reflects every write that was acknowledged before it started.
     Linearizable,
-    /// It shows every write that was acknowledged so many ms before the read began (`max_staleness_ms=`).
+    /// The read reflects every write that was acknowledged at least this many ms before it started
+    /// (`max_staleness_ms=`).
     MaxStalenessMs(u64),
-    /// It may show an old state.
+    /// The read may return an old state.
     Stale,
-    /// It shows the state at this revision (`?revision=`).
+    /// The read returns the state at this revision (`?revision=`).
     At(#[serde(with = "decimal")] u64),
 }
 
 impl Consistency {
-    /// The moment, in ns, whose state or a later one a read shows that began at `start_ns`. `None`: it may show any.
+    /// Returns the time, in ns, of the oldest state that a read starting at `start_ns` may return, or `None` if there
+    /// is no such bound.
     pub(crate) fn shown_until(self, start_ns: u64) -> Option<u64> {
         match self {
             Consistency::Linearizable => Some(start_ns),
@@ -163,83 +166,84 @@ impl Consistency {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case", deny_unknown_fields)]
 pub enum Outcome {
-    /// It succeeded.
+    /// The operation succeeded.
     Ok(Answer),
-    /// It had no effect and will never have one; with the error code. Reads that failed are not checked.
+    /// The operation failed with this error code and will never take effect. Failed reads are not checked.
     Failed(String),
-    /// It may have taken effect, may do so later, or never; with an error code such as `OUTCOME_UNKNOWN`, or the error of the connection.
+    /// The operation may have taken effect, or may still do so. Holds an error code such as `OUTCOME_UNKNOWN`, or a
+    /// connection error.
     Unknown(String),
 }
 
-/// The answer to a successful operation. Revisions are the API's; `None` where it returns none.
+/// The response to a successful operation. A revision is `None` if the API did not return one.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case", deny_unknown_fields)]
 pub enum Answer {
-    /// A key as it was read.
+    /// The result of reading a key.
     Value {
-        /// Its value; `None` if it was absent.
+        /// The value, or `None` if the key was absent.
         value: Option<String>,
-        /// Its mod_revision; `None` if it was absent.
+        /// The key's `mod_revision`, or `None` if the key was absent.
         #[serde(with = "decimal::option", default, skip_serializing_if = "Option::is_none")]
         revision: Option<u64>,
     },
-    /// A write was done.
+    /// The result of a write.
     Written {
-        /// Its revision.
+        /// The revision of the write.
         #[serde(with = "decimal::option", default, skip_serializing_if = "Option::is_none")]
         revision: Option<u64>,
     },
-    /// A delete was done.
+    /// The result of a delete.
     Deleted {
-        /// Whether there was something to delete.
+        /// Whether the key existed.
         deleted: bool,
-        /// Its revision.
+        /// The revision of the delete.
         #[serde(with = "decimal::option", default, skip_serializing_if = "Option::is_none")]
         revision: Option<u64>,
     },
-    /// A compare-and-swap was decided.
+    /// The result of a compare-and-swap.
     Swapped {
-        /// Whether the condition held, and so the new value was written.
+        /// Whether the condition held and the new value was written.
         succeeded: bool,
         /// The revision of the transaction.
         #[serde(with = "decimal::option", default, skip_serializing_if = "Option::is_none")]
         revision: Option<u64>,
     },
-    /// A [`Call::Lists`] was done.
+    /// The result of a [`Call::Lists`] transaction.
     Lists {
-        /// For each step in order: what it read, `None` for an append. As many as the call has steps.
+        /// One entry per step of the call: the list that was read, or `None` for an append.
         results: Vec<Option<Vec<u64>>>,
         /// The revision of the transaction.
         #[serde(with = "decimal::option", default, skip_serializing_if = "Option::is_none")]
         revision: Option<u64>,
     },
-    /// A set as it was read, in any order.
+    /// The result of reading a set.
     Set {
-        /// Its elements.
+        /// The elements, in any order.
         elements: Vec<u64>,
     },
-    /// An increment was done.
+    /// The result of an increment.
     Incremented {
-        /// What the counter held after it, where the client knows.
+        /// The counter's value after the increment, if the client knows it.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         value: Option<u64>,
-        /// Its revision.
+        /// The revision of the increment.
         #[serde(with = "decimal::option", default, skip_serializing_if = "Option::is_none")]
         revision: Option<u64>,
     },
-    /// A counter as it was read; 0 when its key is absent.
+    /// The result of reading a counter.
     Count {
-        /// What it holds.
+        /// The counter's value, or 0 if its key is absent.
         value: u64,
     },
-    /// A bank as it was read.
+    /// The result of reading a bank.
     Accounts {
-        /// Each account that was there with what it holds.
+        /// The balance of each account found.
         balances: BTreeMap<String, i64>,
     },
 }
 
-/// The object of an operation. Checkers can check the operations of each object alone.
+/// The object that an operation accesses. Each object can be checked independently.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Object<'a> {
     /// A key that is read, written, deleted and compared.
@@ -267,7 +271,7 @@ impl fmt::Display for Object<'_> {
 }
 
 impl Call {
-    /// The object that the call reads or writes.
+    /// Returns the object that the call reads or writes.
     pub fn object(&self) -> Object<'_> {
         match self {
             Call::Get { key, .. } | Call::Put { key, .. } | Call::Delete { key } | Call::CompareAndSwap { key, .. } => {
@@ -282,7 +286,7 @@ impl Call {
         }
     }
 
-    /// Whether the call can have no effect.
+    /// Returns whether the call is read-only.
     pub fn is_read(&self) -> bool {
         match self {
             Call::Get { .. } | Call::SetRead { .. } | Call::CounterRead { .. } | Call::BankRead { .. } => true,
@@ -297,7 +301,7 @@ impl Call {
         }
     }
 
-    /// Whether `answer` fits this call.
+    /// Returns whether `response` has the right shape for this call.
     pub fn takes(&self, answer: &Answer) -> bool {
         match (self, answer) {
             (Call::Get { .. }, Answer::Value { value, revision }) => value.is_some() || revision.is_none(),
@@ -324,7 +328,8 @@ impl Call {
 }
 
 impl Operation {
-    /// When the operation had ended for certain; `None`: its outcome is unknown, so that it may still take effect.
+    /// Returns the time by which the operation had definitely completed, or `None` if its outcome is unknown and it may
+    /// still take effect.
     pub fn done_ns(&self) -> Option<u64> {
         match self.outcome {
             Outcome::Unknown(_) => None,
@@ -332,7 +337,7 @@ impl Operation {
         }
     }
 
-    /// The revision of a write; `None`: it is a read, or its answer had none.
+    /// Returns the revision of a write, or `None` for a read or a response without a revision.
     pub fn write_revision(&self) -> Option<u64> {
         match &self.outcome {
             Outcome::Ok(
@@ -347,7 +352,8 @@ impl Operation {
     }
 }
 
-/// Revisions as decimal strings, as in the API: they exceed the numbers of some JSON libraries. Numbers are accepted, too.
+/// Serializes revisions as decimal strings, as the API does, because they exceed the integer range of some JSON
+/// libraries. Deserialization also accepts numbers.
 mod decimal {
     use serde::{Deserialize, Deserializer, Serializer, de::Error};
 
@@ -362,7 +368,7 @@ mod decimal {
         fn number<E: Error>(self) -> Result<u64, E> {
             match self {
                 Either::Number(number) => Ok(number),
-                Either::Text(text) => text.parse().map_err(|_| E::custom(format!("'{text}' is no revision"))),
+                Either::Text(text) => text.parse().map_err(|_| E::custom(format!("'{text}' is not a valid revision"))),
             }
         }
     }

@@ -1,10 +1,10 @@
-//! Checks a file that is too large for memory: it is partitioned by object into smaller files, which are checked one by one.
+//! Checks a history that is too large for memory by splitting it by object into chunk files and checking each in turn.
 //!
-//! Since checkers need only the operations of one object at a time, nothing is lost, with one exception: revisions are ordered across objects. For that
-//! order, a few numbers of each operation are kept in memory for all pieces. Lists that transactions connect, directly or through others, count as one
-//! object; a history is strictly serializable if the part of each of these is.
+//! The checkers need only one object at a time, except for the order of revisions, which spans objects. For that check,
+//! a few integers per operation are held in memory across all chunks. Lists that transactions connect, directly or
+//! transitively, count as one object. A history is strictly serializable if the subhistory of each such object is.
 //!
-//! Overlapping operations of a process are noticed only if they are in one piece.
+//! Overlapping operations of a process are detected only if they are in the same chunk.
 
 use crate::check::{self, Options, Within, revisions};
 use crate::json::{self, ReadError};
@@ -16,22 +16,24 @@ use std::hash::{Hash, Hasher};
 use std::io::{self, BufWriter, Write};
 use std::path::Path;
 
-/// Size of the pieces by default. In memory, an operation takes about twice the size of its line.
+/// The default chunk size. In memory, an operation takes about twice the size of its line.
 const PIECE_BYTES: u64 = 256 << 20;
 
-/// Default number of pieces for a file.
+/// Returns the default number of chunks for a file.
 ///
 /// # Errors
-/// The file does not exist or cannot be accessed.
+/// Returns an error if the file does not exist or cannot be accessed.
 pub fn default_count(path: &Path) -> io::Result<usize> {
     let pieces = std::fs::metadata(path)?.len() / PIECE_BYTES + 1;
     Ok(usize::try_from(pieces).unwrap_or(usize::MAX).min(512))
 }
 
-/// Runs all checkers over a file in that many pieces, at least 1. The pieces are temporary files, which together take as much space as the file.
+/// Runs all checkers on a file, split into `chunks` chunks (at least 1). The chunks are temporary files, which together
+/// take as much space as the input.
 ///
 /// # Errors
-/// The file cannot be read, a line is malformed, the operations do not make a history, or a piece cannot be written.
+/// Returns an error if the file cannot be read, a line is malformed, the operations do not form a valid history, or a
+/// chunk cannot be written.
 pub fn check(path: &Path, pieces: usize, options: &Options) -> Result<Vec<Report>, ReadError> {
     if pieces <= 1 {
         return Ok(check::all(&json::read(path)?, options));
@@ -63,7 +65,7 @@ pub fn check(path: &Path, pieces: usize, options: &Options) -> Result<Vec<Report
     }
     unplaced.flush().map_err(failed)?;
     drop(unplaced);
-    // Only now is it known which lists are connected.
+    // List transactions need a second pass, because the connected lists are known only after the first.
     for operation in json::Lines::open(&lists)? {
         let operation = operation?;
         if let Call::Lists(steps) = &operation.call {
@@ -76,7 +78,7 @@ pub fn check(path: &Path, pieces: usize, options: &Options) -> Result<Vec<Report
         file.flush().map_err(failed)?;
     }
     drop(files);
-    // The order of revisions is checked below for all pieces together.
+    // The order of revisions is checked below, across all chunks.
     let piece_options = match options.revisions_grow {
         Within::Group => Options { revisions_grow: Within::Nothing, ..*options },
         Within::Key | Within::Nothing => *options,
@@ -99,18 +101,18 @@ pub fn check(path: &Path, pieces: usize, options: &Options) -> Result<Vec<Report
     Ok(reports)
 }
 
-/// Index of the piece for an operation.
+/// Returns the index of the chunk that an operation belongs to.
 fn piece(operation: &Operation, pieces: usize) -> usize {
     let mut hasher = DefaultHasher::new();
     operation.call.object().hash(&mut hasher);
     usize::try_from(hasher.finish() % pieces as u64).unwrap_or(0)
 }
 
-/// Groups of lists that transactions connect, as a union-find.
+/// A union-find structure that groups the lists connected by transactions.
 #[derive(Default)]
 struct Connected {
     numbers: HashMap<String, usize>,
-    /// For each list another one of its group; the root of a group has itself.
+    /// The parent of each list in its group. A root is its own parent.
     parents: Vec<usize>,
 }
 
@@ -147,7 +149,7 @@ impl Connected {
         }
     }
 
-    /// The group of a transaction after all were joined; 0 for one without steps.
+    /// Returns the group of a transaction, or 0 if it has no steps. Call this after joining all transactions.
     fn group(&mut self, steps: &[Micro]) -> usize {
         let Some(Micro::Append { key, .. } | Micro::Read { key }) = steps.first() else {
             return 0;

@@ -1,18 +1,19 @@
-//! Pseudo-random numbers by a seed (SplitMix64): the same on every machine and in every version.
+//! A seeded pseudo-random number generator (SplitMix64), whose output is identical on every machine and in every
+//! version.
 
 use std::ops::Range;
 
-/// A stream of numbers.
+/// A stream of pseudo-random numbers.
 #[derive(Clone, Debug)]
 pub struct Random(u64);
 
 impl Random {
-    /// The stream of a seed.
+    /// Creates the stream for a seed.
     pub fn new(seed: u64) -> Random {
         Random(seed)
     }
 
-    /// An independent stream for a purpose and a number: how many numbers others draw does not matter.
+    /// Derives an independent stream from `purpose` and `number`. Consuming other forks does not affect it.
     pub fn fork(&self, purpose: &str, number: u64) -> Random {
         let mut state = self.0 ^ number.wrapping_mul(0xD6E8_FEB8_6659_FD93);
         for byte in purpose.bytes() {
@@ -21,14 +22,14 @@ impl Random {
         Random(state)
     }
 
-    /// The stream of a seed; `purpose` makes several of one seed.
+    /// Creates one of several streams for a seed, selected by `purpose`.
     pub fn of(seed: u64, purpose: u64) -> Random {
         let mut random = Random(seed ^ purpose.wrapping_mul(0xA076_1D64_78BD_642F));
         random.draw();
         Random(random.draw())
     }
 
-    /// The next number.
+    /// Returns the next number.
     pub fn draw(&mut self) -> u64 {
         self.0 = self.0.wrapping_add(0x9E37_79B9_7F4A_7C15);
         let mut mixed = self.0;
@@ -37,49 +38,50 @@ impl Random {
         mixed ^ (mixed >> 31)
     }
 
-    /// A number below `bound`; 0 for 0.
+    /// Returns a number below `bound`, or 0 if `bound` is 0.
     pub fn below(&mut self, bound: u64) -> u64 {
-        // The bias is far below what any of this could show.
+        // The modulo bias is negligible for tests.
         self.draw() % bound.max(1)
     }
 
-    /// A number in a range.
+    /// Returns a number in the half-open `range`.
     pub fn within(&mut self, range: Range<u64>) -> u64 {
         range.start + self.below(range.end - range.start)
     }
 
-    /// A number from `range.0` to `range.1`, both included.
+    /// Returns a number from `range.0` to `range.1` inclusive.
     pub fn between(&mut self, range: (u64, u64)) -> u64 {
         range.0 + self.below(range.1.saturating_sub(range.0) + 1)
     }
 
-    /// True with this probability.
+    /// Returns `true` with the given probability in percent.
     pub fn percent(&mut self, percent: u64) -> bool {
         self.below(100) < percent
     }
 
-    /// An index into `len` elements.
+    /// Returns an index below `len`.
     pub fn index(&mut self, len: usize) -> usize {
-        usize::try_from(self.below(len as u64)).expect("below a usize")
+        usize::try_from(self.below(len as u64)).expect("an index below len fits in a usize")
     }
 
-    /// One element of a slice.
+    /// Picks an element of a slice.
     ///
     /// # Panics
-    /// The slice is empty.
+    /// Panics if the slice is empty.
     pub fn pick<'a, T>(&mut self, of: &'a [T]) -> &'a T {
         &of[self.index(of.len())]
     }
 
-    /// True with this probability, in thousandths.
+    /// Returns `true` with the given probability in thousandths.
     pub fn chance(&mut self, per_mille: u64) -> bool {
         self.below(1000) < per_mille
     }
 
-    /// A time of 0.7 times `mean` or more, 1.7 times on average, seldom much longer (exponential from there on).
+    /// Returns a duration from a shifted exponential distribution: at least 0.7 times `mean`, and 1.7 times `mean` on
+    /// average.
     pub fn around(&mut self, mean: u64) -> u64 {
         let fraction = self.below(1 << 20) + 1;
-        // -ln(fraction / 2^20), from its bits.
+        // Approximate -ln(fraction / 2^20) with integer arithmetic.
         let bits = u64::from(fraction.leading_zeros()) - 43;
         let low = (fraction << bits) & ((1 << 20) - 1);
         let milli = bits * 693 + (693 - low * 693 / (1 << 20));

@@ -10,8 +10,8 @@ use std::time::Instant;
 
 /// Records operations. Clones are cheap and write to the same history.
 ///
-/// An operation is written when its outcome is known. A [`Pending`] that is dropped without one, because its task was cancelled, is written as never
-/// answered, so the history is complete when no client is left.
+/// An operation is written when its outcome is known. A [`Pending`] that is dropped earlier, because its task was
+/// cancelled, is written with an unknown outcome. The history is therefore complete once all clients have stopped.
 #[derive(Clone)]
 pub struct Recorder {
     shared: Arc<Shared>,
@@ -23,24 +23,25 @@ struct Shared {
 }
 
 struct Sink {
-    /// Operations in memory; `None`: they are only written to a file.
+    /// The operations held in memory, or `None` if they are only written to a file.
     kept: Option<Vec<Operation>>,
     file: Option<BufWriter<File>>,
-    /// The first error of the file, which [`Recorder::flush`] returns: clients cannot do anything about it.
+    /// The first write error. Clients cannot handle it, so [`Recorder::flush`] returns it.
     error: Option<io::Error>,
     written: u64,
 }
 
 impl Recorder {
-    /// A recorder that keeps the history in memory. Its clock starts now.
+    /// Creates a recorder that stores the history in memory. Its clock starts now.
     pub fn in_memory() -> Recorder {
         Recorder::new(Some(Vec::new()), None)
     }
 
-    /// A recorder that writes each operation to a new file of JSON lines and keeps none in memory. Its clock starts now.
+    /// Creates a recorder that writes each operation to a new JSON Lines file instead of storing it in memory. Its
+    /// clock starts now.
     ///
     /// # Errors
-    /// The file cannot be made.
+    /// Returns an error if the file cannot be created.
     pub fn to_file(path: &Path) -> io::Result<Recorder> {
         let file = BufWriter::new(File::create(path)?);
         Ok(Recorder::new(None, Some(file)))
@@ -55,12 +56,13 @@ impl Recorder {
         }
     }
 
-    /// Now, in ns on the history's clock.
+    /// Returns the current time, in ns on the history's clock.
     pub fn now_ns(&self) -> u64 {
         u64::try_from(self.shared.began.elapsed().as_nanos()).unwrap_or(u64::MAX)
     }
 
-    /// An operation begins. Call this before the request leaves, with one operation at a time for each process.
+    /// Records the start of an operation. Call this before sending the request. Each process may have only one pending
+    /// operation.
     pub fn start(&self, process: u64, node: impl Into<String>, call: Call) -> Pending {
         let node = node.into();
         Pending {
@@ -76,15 +78,15 @@ impl Recorder {
         }
     }
 
-    /// Number of operations that were written so far.
+    /// Returns the number of operations written so far.
     pub fn written(&self) -> u64 {
         self.sink().written
     }
 
-    /// Writes everything so far to the file.
+    /// Flushes the recorded operations to the file.
     ///
     /// # Errors
-    /// The first error of the file, which is returned once.
+    /// Returns the first write error, once.
     pub fn flush(&self) -> io::Result<()> {
         let mut sink = self.sink();
         if let Some(error) = sink.error.take() {
@@ -96,10 +98,10 @@ impl Recorder {
         }
     }
 
-    /// Takes all operations out of memory as a history, without those that are still pending.
+    /// Drains the in-memory operations into a history. Pending operations are not included.
     ///
     /// # Errors
-    /// The operations are not a valid history: see [`History::new`].
+    /// Returns an error if the operations do not form a valid history. See [`History::new`].
     pub fn take(&self) -> Result<History, HistoryError> {
         let kept = self.sink().kept.as_mut().map(std::mem::take);
         History::new(kept.unwrap_or_default())
@@ -120,29 +122,29 @@ impl Recorder {
         }
     }
 
-    /// Locks the sink, also after another thread has panicked with it: each write is complete or has left an error.
+    /// Locks the sink. Poisoning is ignored, because each write either completes or records an error.
     fn sink(&self) -> MutexGuard<'_, Sink> {
         self.shared.sink.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
 /// An operation whose outcome is not known yet.
-#[must_use = "dropped, it counts as never answered"]
+#[must_use = "a dropped operation is recorded with an unknown outcome"]
 pub struct Pending {
     recorder: Recorder,
     operation: Option<Operation>,
 }
 
 impl Pending {
-    /// Records the outcome, with the current time as the end. Call this after the whole answer has arrived.
+    /// Records the outcome, with the current time as the end time. Call this after the whole response has arrived.
     ///
     /// # Panics
-    /// The answer does not fit the call, which is a fault of the recording program.
+    /// Panics if the response does not match the call, which is a bug in the caller.
     pub fn finish(mut self, outcome: Outcome) {
         let end_ns = self.recorder.now_ns();
         if let Some(mut operation) = self.operation.take() {
             if let Outcome::Ok(answer) = &outcome {
-                assert!(operation.call.takes(answer), "{answer:?} is no answer to {:?}", operation.call);
+                assert!(operation.call.takes(answer), "{answer:?} is not a valid response to {:?}", operation.call);
             }
             operation.end_ns = Some(end_ns);
             operation.outcome = outcome;
@@ -150,7 +152,7 @@ impl Pending {
         }
     }
 
-    /// The call that will be recorded.
+    /// Returns the call that will be recorded.
     pub fn call(&self) -> Option<&Call> {
         self.operation.as_ref().map(|operation| &operation.call)
     }
@@ -179,7 +181,7 @@ mod tests {
         let first = recorder.start(1, "a", put("k", "1"));
         drop(recorder.start(2, "b", put("k", "2")));
         first.finish(Outcome::Ok(Answer::Written { revision: Some(7) }));
-        let history = recorder.take().expect("a history");
+        let history = recorder.take().expect("the history should be valid");
         let operations = history.operations();
         assert_eq!(operations.len(), 2);
         assert_eq!(operations[0].write_revision(), Some(7));
@@ -191,9 +193,9 @@ mod tests {
 
     #[test]
     fn clients_on_many_threads_share_a_clock_and_a_file() {
-        let folder = tempfile::tempdir().expect("a folder");
+        let folder = tempfile::tempdir().expect("failed to create a temporary directory");
         let path = folder.path().join("history.jsonl");
-        let recorder = Recorder::to_file(&path).expect("a file");
+        let recorder = Recorder::to_file(&path).expect("failed to create the history file");
         std::thread::scope(|scope| {
             for process in 0..8 {
                 let recorder = recorder.clone();
@@ -205,14 +207,14 @@ mod tests {
                 });
             }
         });
-        recorder.flush().expect("written");
-        let history = json::read(&path).expect("a history");
+        recorder.flush().expect("write failed");
+        let history = json::read(&path).expect("the history should be valid");
         assert_eq!(history.operations().len(), 800);
         assert!(history.operations().is_sorted_by_key(|operation| operation.start_ns));
     }
 
     #[test]
-    #[should_panic(expected = "is no answer to")]
+    #[should_panic(expected = "is not a valid response to")]
     fn an_answer_to_another_call_is_a_fault_of_the_recording_program() {
         let call = Call::Get { key: "k".to_owned(), consistency: Consistency::Linearizable };
         Recorder::in_memory().start(1, "a", call).finish(Outcome::Ok(Answer::Written { revision: None }));

@@ -3,26 +3,27 @@
 use crate::Operation;
 use serde::Serialize;
 
-/// Violations, and undecided objects, that a report keeps; the others are only counted, since one cause often affects thousands.
+/// Maximum number of violations, and of undecided objects, that a report stores. The rest are only counted, because one
+/// cause often produces thousands.
 pub const KEPT_MAX: usize = 50;
 
-/// Largest number of operations that a violation contains.
+/// Maximum number of operations included in a violation.
 pub const SHOWN_MAX: usize = 12;
 
-/// A violation of a promise.
+/// A violation of a guarantee.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct Violation {
-    /// The usual name of the anomaly: `lost update`, `G1a`, ...
+    /// The conventional name of the anomaly, such as `lost update` or `G1a`.
     pub anomaly: String,
     /// The object, such as `register a`.
     pub object: String,
-    /// Why these operations contradict a promise.
+    /// An explanation of how the operations violate the guarantee.
     pub explanation: String,
-    /// The operations T1, T2, ... of the explanation; at most [`SHOWN_MAX`].
+    /// The operations that the explanation calls T1, T2 and so on, up to [`SHOWN_MAX`].
     pub operations: Vec<Operation>,
 }
 
-/// An object for which a checker came to no result.
+/// An object for which a check was inconclusive.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct Undecided {
     /// The object.
@@ -31,39 +32,39 @@ pub struct Undecided {
     pub why: String,
 }
 
-/// The overall result; worse ones are greater.
+/// The overall result, ordered from best to worst.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Verdict {
-    /// Everything was checked, without a violation.
+    /// All checks passed.
     Holds,
-    /// There is no violation, but not everything could be checked.
+    /// No violation was found, but some checks were inconclusive.
     Undecided,
-    /// There is a violation.
+    /// A violation was found.
     Violated,
 }
 
-/// The result of one checker for a history, or for all its pieces.
+/// The result of one checker for a history, or for all its chunks.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct Report {
     /// Name of the checker.
     pub checker: &'static str,
-    /// Number of objects that it checked.
+    /// Number of objects checked.
     pub objects: u64,
-    /// Number of operations that it checked.
+    /// Number of operations checked.
     pub operations: u64,
     /// The first [`KEPT_MAX`] violations.
     pub violations: Vec<Violation>,
-    /// Number of all violations.
+    /// Total number of violations.
     pub violations_total: u64,
-    /// The first [`KEPT_MAX`] objects without a result.
+    /// The first [`KEPT_MAX`] undecided objects.
     pub undecided: Vec<Undecided>,
-    /// Number of all objects without a result.
+    /// Total number of undecided objects.
     pub undecided_total: u64,
 }
 
 impl Report {
-    /// An empty report.
+    /// Creates an empty report.
     pub fn new(checker: &'static str) -> Report {
         Report {
             checker,
@@ -76,7 +77,7 @@ impl Report {
         }
     }
 
-    /// The overall result.
+    /// Returns the overall result.
     pub fn verdict(&self) -> Verdict {
         if self.violations_total > 0 {
             Verdict::Violated
@@ -87,12 +88,12 @@ impl Report {
         }
     }
 
-    /// Adds the results of the same checker for another piece of the history.
+    /// Adds the results of the same checker for another chunk of the history.
     ///
     /// # Panics
-    /// The other report is another checker's.
+    /// Panics if `other` comes from a different checker.
     pub fn merge(&mut self, other: Report) {
-        assert_eq!(self.checker, other.checker, "reports of one checker");
+        assert_eq!(self.checker, other.checker, "cannot merge the reports of different checkers");
         self.objects += other.objects;
         self.operations += other.operations;
         self.violations_total += other.violations_total;

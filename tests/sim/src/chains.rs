@@ -1,7 +1,8 @@
-//! Invariants of TamperLock, checked whenever a replica has applied something or has checked its own state.
+//! TamperLock invariants, checked whenever a replica has applied entries or audited its own state.
 //!
-//! A replica is honest unless its state has the mark of an odd outcome, which a snapshot passes on. Honest replicas have one chain and equal seals
-//! (TL-1). None goes into quarantine without a fault that explains it, and none serves there (TL-4).
+//! A replica is honest unless its state carries the marker of an injected divergence, which snapshots propagate. Honest
+//! replicas have the same chain and equal seals (TL-1). No replica is quarantined unless a fault explains it, and a
+//! quarantined replica serves nothing (TL-4).
 
 use crate::checks::Violation;
 use crate::node::Node;
@@ -13,17 +14,17 @@ use mareedb_ipc::wire::tamperlock::{ChainAnswer, ChainQuery, ChainStatus};
 use mareedb_storaged::state::Store;
 use std::collections::BTreeMap;
 
-/// The roots that honest replicas had, by size.
+/// The roots observed on honest replicas, by size.
 #[derive(Default)]
 struct Roots(BTreeMap<u64, Hash>);
 
 impl Roots {
-    /// Adds a head. `false`: that size had another root.
+    /// Records a head. Returns `false` if a different root was recorded for the same size.
     fn add(&mut self, head: Head) -> bool {
         *self.0.entry(head.size).or_insert(head.root) == head.root
     }
 
-    /// The largest known size up to this one.
+    /// Returns the largest recorded size that does not exceed `size`.
     fn size_up_to(&self, size: u64) -> Option<u64> {
         self.0.range(..=size).next_back().map(|(size, _)| *size)
     }
@@ -35,7 +36,7 @@ struct Group {
     seals: Roots,
 }
 
-/// A replica at the last check.
+/// The state of a replica at the last check.
 #[derive(Clone, Copy)]
 struct Checked {
     tree: u64,
@@ -48,11 +49,11 @@ struct Checked {
 pub struct Chains {
     groups: BTreeMap<GroupId, Group>,
     checked: BTreeMap<(usize, GroupId), Checked>,
-    /// Number of quarantines that began while storaged ran, or when it started.
+    /// Number of quarantines observed while storaged was running or starting.
     pub quarantines: u64,
 }
 
-/// Whether a replica serves, and no odd outcome is in its state.
+/// Returns whether a replica is neither quarantined nor affected by an injected divergence.
 pub fn is_honest(store: &Store, group: GroupId) -> bool {
     !store.is_quarantined(group) && matches!(store.odd_since(group), Ok(None))
 }
@@ -62,14 +63,14 @@ fn applied(store: &Store, group: GroupId) -> Option<u64> {
 }
 
 fn violation(id: &'static str, node: &Node, group: GroupId, what: &str) -> Violation {
-    // The path of the directory differs from run to run.
+    // Hide the data directory, whose path differs between runs.
     let what = what.replace(&node.first_config.server.data_dir, "data");
     let what = format!("{group}: node{} {what}", node.number + 1);
     Violation { id, what }
 }
 
 impl Chains {
-    /// Whether a replica has applied something, or has entered or left a quarantine, since the last check.
+    /// Returns whether a replica has applied entries, or has entered or left quarantine, since the last check.
     pub fn has_changed(&self, node: usize, store: &Store, group: GroupId) -> bool {
         let now = (applied(store, group), store.is_quarantined(group));
         let checked = self.checked.get(&(node, group));
@@ -91,27 +92,28 @@ impl Chains {
         let Some(quarantine) = &status.standing.quarantine else {
             return self.check_roots(node, store, (group, &status), before.is_none());
         };
-        // The empty tree in the place of one that does not open passes for all that the log purges.
+        // The empty tree that replaces an unreadable one is treated as having applied everything that the log purges.
         let is_assumed = status.chain.is_none() && store.persisted(group) == store.applied(group);
         match before.filter(|before| before.is_quarantined) {
             Some(before) if before.applied != now.applied && !is_assumed => {
-                return Err(violation("TL-4", node, group, "applies in quarantine"));
+                return Err(violation("TL-4", node, group, "applies entries while quarantined"));
             }
             Some(_) => return Ok(()),
             None => self.quarantines += 1,
         }
         let cause = &quarantine.cause;
         if !is_explained(cause, &node.tampered.borrow(), (group, now.tree)) {
-            let what = format!("is honest and in quarantine: {cause}");
+            let what = format!("is honest but quarantined: {cause}");
             return Err(violation("ALARM", node, group, &what));
         }
         if serves(store, group) {
-            return Err(violation("TL-4", node, group, "serves in quarantine"));
+            return Err(violation("TL-4", node, group, "serves requests while quarantined"));
         }
         Ok(())
     }
 
-    /// `is_new`: storaged has started, or the tree is another one.
+    /// Compares a replica's roots with those of other honest replicas. `is_new` means that storaged has restarted or
+    /// the tree was replaced.
     fn check_roots(
         &mut self,
         node: &Node,
@@ -129,13 +131,14 @@ impl Chains {
         }
         let known = self.groups.entry(group).or_default();
         let differs = |what: &str, head: Head| {
-            let what = format!("and another differ in the {what} of size {}", head.size);
+            let what = format!("differs from another node in the {what} at size {}", head.size);
             Err(violation("TL-1", node, group, &what))
         };
         if !known.heads.add(chain.head) {
             return differs("head", chain.head);
         }
-        // An earlier head comes from the stored tiles. The question would find an edit in the place of the node.
+        // An earlier head is computed from the stored tiles. Skip edited trees, where this query would detect the edit
+        // before the node does.
         if is_new
             && !tampered.edited.contains_key(&tree)
             && let Some(size) = known.heads.size_up_to(chain.head.size * 3 / 4)
@@ -144,20 +147,20 @@ impl Chains {
         {
             return differs("earlier head", head);
         }
-        // A crash may lose an odd outcome, and leave its seal.
+        // A crash may lose an injected divergence but preserve its seal.
         match status.standing.seal {
             Some(seal) if !tampered.odd.contains(&tree) && !known.seals.add(seal) => differs("seal", seal),
             _ => Ok(()),
         }
     }
 
-    /// A killed storaged starts again from the disk.
+    /// Resets the checked state of a node, because its storaged will recover from disk.
     pub fn storage_killed(&mut self, node: usize) {
         self.checked.retain(|(of, _), _| *of != node);
     }
 }
 
-/// Whether something was done to a tree for which it rightly is in quarantine.
+/// Returns whether an injected fault or an operator's order justifies the quarantine of a tree.
 fn is_explained(cause: &QuarantineCause, tampered: &Tampered, tree: (GroupId, u64)) -> bool {
     match cause {
         QuarantineCause::Damaged(_) => tampered.edited.contains_key(&tree),
@@ -166,7 +169,7 @@ fn is_explained(cause: &QuarantineCause, tampered: &Tampered, tree: (GroupId, u6
     }
 }
 
-/// Whether a replica answers a read, or gives a snapshot.
+/// Returns whether a replica serves reads or snapshots.
 fn serves(store: &Store, group: GroupId) -> bool {
     let read = ReadRequest { group, epoch: 0, min_index: 0, query: Query::Elections };
     store.read(&read).is_ok() || store.open_snapshot(group).is_ok()

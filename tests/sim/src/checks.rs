@@ -1,4 +1,5 @@
-//! Invariants that must hold at every moment (docs/invariants.md), checked after every turn of every daemon.
+//! Invariants that must always hold (docs/invariants.md). They are checked after every main-loop iteration of every
+//! daemon.
 
 use crate::chains::is_honest;
 use mareedb_ipc::wire::lasting::log::{EntryBody, LogEntry};
@@ -11,17 +12,17 @@ use std::collections::{BTreeMap, HashMap};
 /// A violated invariant.
 #[derive(Clone, Debug)]
 pub struct Violation {
-    /// Id of the invariant, see docs/simulation.md.
+    /// The id of the invariant. See docs/simulation.md.
     pub id: &'static str,
-    /// Describes the violation.
+    /// A description of the violation.
     pub what: String,
 }
 
-/// An entry that some log had.
+/// An entry that was observed in some node's log.
 #[derive(Clone, Copy, PartialEq, Eq)]
 struct Entry {
     body: u64,
-    /// Term of the entry before it, if that was there.
+    /// The term of the preceding entry, if known.
     before: Option<u64>,
 }
 
@@ -30,13 +31,13 @@ struct Entry {
 struct Group {
     /// The leader of each term.
     leaders: BTreeMap<u64, ReplicaId>,
-    /// By index and term. Never iterated.
+    /// The observed entries, by index and term. Never iterated, so hash order cannot affect a run.
     entries: HashMap<(u64, u64), Entry>,
     /// The term of the entry that was first applied at each index.
     committed: BTreeMap<u64, u64>,
-    /// The digest of the state after each index. Never iterated.
+    /// The state digest after each index. Never iterated, so hash order cannot affect a run.
     digests: HashMap<u64, String>,
-    /// The bytes of its parent during the split that has made it.
+    /// The size in bytes of the parent partition during the split that created this group.
     parent_bytes: Option<u64>,
 }
 
@@ -48,7 +49,7 @@ struct Checked {
     applied: Option<u64>,
 }
 
-/// All checks.
+/// The state of the invariant checks, and the violations found.
 #[derive(Default)]
 pub struct Checks {
     groups: BTreeMap<GroupId, Group>,
@@ -66,18 +67,18 @@ impl Checks {
         self.violations.push(Violation { id, what });
     }
 
-    /// The first violation; `None`: there is none.
+    /// Returns the first violation, if any.
     pub fn violation(&self) -> Option<&Violation> {
         self.violations.first()
     }
 
-    /// Checks a leader of a term, whose log ends at `last`. `true`: it has just been elected.
+    /// Checks the leader of a term, whose log ends at `last`. Returns `true` if it is newly elected.
     pub fn check_leader(&mut self, id: GroupId, term: u64, replica: ReplicaId, last: Option<LogPosition>) -> bool {
         let group = self.groups.entry(id).or_default();
         match group.leaders.get(&term) {
             Some(known) if *known == replica => return false,
             Some(known) => {
-                let what = format!("{id}: {known} and {replica} lead term {term}");
+                let what = format!("{id}: both {known} and {replica} lead term {term}");
                 self.violated("RAFT-1", what);
                 return false;
             }
@@ -85,13 +86,13 @@ impl Checks {
         }
         group.leaders.insert(term, replica);
         self.elections += 1;
-        // RAFT-7, leader completeness: entries that were committed before its election are in its log.
+        // RAFT-7, leader completeness: a leader's log contains all entries that were committed before its election.
         if let Some((index, of)) = group.committed.last_key_value()
             && *of < term
             && last.is_none_or(|last| last.index < *index)
         {
             let what =
-                format!("{id}: {replica} leads term {term} with a log up to {last:?}, entry {index} was committed");
+                format!("{id}: {replica} leads term {term} with a log that ends at {last:?}, but entry {index} was committed");
             self.violated("RAFT-7", what);
         }
         true
@@ -130,7 +131,7 @@ impl Checks {
                         let plan = log.plan(*id, position.index, position.index + 1, usize::MAX);
                         match plan.fetch(disk).ok().and_then(|entries| entries.first().map(hash)) {
                             Some(body) => body,
-                            // The disk does not return it, which is another fault.
+                            // The entry is unreadable, which is a different fault.
                             None => continue,
                         }
                     }
@@ -142,14 +143,14 @@ impl Checks {
                 known.before = known.before.or(before);
                 let same = known.body == body && (before.is_none() || known.before == before);
                 if !same {
-                    let what = format!("{id}: two entries at {position}, or two histories before it");
+                    let what = format!("{id}: two logs differ at or before entry {position}");
                     self.violations.push(Violation { id: "RAFT-2", what });
                 }
             }
         }
     }
 
-    /// Checks what a node has applied since the last check, and the digest of its state if that is honest.
+    /// Checks the entries that a node has applied since the last check, and the state digests of its honest replicas.
     pub fn check_applied(&mut self, node: usize, log: &Log, store: &Store) {
         for (id, ..) in store.replicas() {
             let Some((index, digest)) = store.digest(id) else {
@@ -164,7 +165,7 @@ impl Checks {
             let group = self.groups.entry(id).or_default();
             let known = group.digests.entry(index);
             if is_honest(store, id) && *known.or_insert_with(|| digest.clone()) != digest {
-                let what = format!("{id}: node{} and another differ after entry {index}", node + 1);
+                let what = format!("{id}: the state of node{} differs from another node's after entry {index}", node + 1);
                 self.violations.push(Violation { id: "DET-1", what });
             }
             let Some(state) = log.index.groups.get(&id) else {
@@ -179,11 +180,11 @@ impl Checks {
                     Some(known) if *known == term => {}
                     Some(known) => {
                         let what = format!(
-                            "{id}: node{} has applied {}, another has applied term {known} there",
+                            "{id}: node{} applied {}, but another node applied an entry of term {known} at that index",
                             node + 1,
                             slot.position
                         );
-                        // RAFT-7: it was committed, and has not stayed.
+                        // RAFT-7: a committed entry was replaced.
                         self.violations.push(Violation { id: "RAFT-7", what });
                     }
                     None => {
@@ -195,7 +196,7 @@ impl Checks {
         }
     }
 
-    /// Checks the splits that a node has begun or ended.
+    /// Checks the splits that a node has started or finished.
     pub fn check_splits(&mut self, node: usize, store: &Store) {
         for parent in store.partitions() {
             let Some((id, None)) = parent.last_split else {
@@ -204,17 +205,17 @@ impl Checks {
             let child = self.groups.entry(id).or_default();
             let (rule, what) = match parent.is_splitting {
                 true if *child.parent_bytes.get_or_insert(parent.bytes) != parent.bytes => {
-                    ("PART-2", "has changed it during")
+                    ("PART-2", "modified the partition during")
                 }
-                // A majority that has elected one holds it.
-                false if child.leaders.is_empty() => ("PART-3", "has no leader at the end of"),
+                // An elected leader proves that a majority holds the child partition.
+                false if child.leaders.is_empty() => ("PART-3", "has no leader for the child at the end of"),
                 _ => continue,
             };
             self.violated(rule, format!("{}: node{} {what} the split into {id}", parent.group, node + 1));
         }
     }
 
-    /// A killed storaged starts again from the disk.
+    /// Resets the checked state of a node, because its storaged will recover from disk.
     pub fn storage_killed(&mut self, node: usize) {
         let checked = self.checked.iter_mut();
         for (_, checked) in checked.filter(|((of, _), _)| *of == node) {
@@ -225,7 +226,7 @@ impl Checks {
 
 fn hash(entry: &LogEntry) -> u64 {
     match &entry.body {
-        // The certificate in the end of a block differs from node to node.
+        // Blocks are not compared, because the certificate at the end of a block differs between nodes.
         EntryBody::Blank | EntryBody::Block(_) => 1,
         EntryBody::Normal(bytes) => xxhash_rust::xxh3::xxh3_64_with_seed(bytes, 2),
         EntryBody::Membership(bytes) => xxhash_rust::xxh3::xxh3_64_with_seed(bytes, 3),

@@ -26,52 +26,52 @@ use std::rc::Rc;
 
 /// The state of a simulation.
 pub struct Cluster {
-    /// Runs tasks, and has the time.
+    /// The executor, which runs the tasks and keeps virtual time.
     pub world: Rc<Executor>,
-    /// What was drawn from the seed.
+    /// The parameters generated from the seed.
     pub plan: Plan,
     /// The network between the nodes.
     pub network: RefCell<Network>,
     /// The nodes, by number.
     pub nodes: Vec<Node>,
-    /// Invariants.
+    /// The checks of the Raft and partition invariants.
     pub checks: RefCell<Checks>,
-    /// Invariants of TamperLock.
+    /// The checks of the TamperLock invariants.
     pub chains: RefCell<Chains>,
-    /// Invariants of BFT mode.
+    /// The checks of the BFT invariants.
     pub watch: RefCell<Watch>,
-    /// Whether the liars lie now.
+    /// Whether the Byzantine nodes are currently misbehaving.
     pub are_lying: Cell<bool>,
-    /// Operations of the clients.
+    /// The operations that clients have recorded.
     pub history: RefCell<Vec<Operation>>,
-    /// Number of faults that took place.
+    /// Number of faults that took effect.
     pub faults: Cell<u64>,
-    /// Whether most nodes are killed after the next election.
+    /// Whether to kill most nodes after the next election.
     pub kill_after_election: Cell<bool>,
     /// A member whose disk was lost, until its node is added again.
     pub wiped: Cell<Option<(usize, NodeId)>>,
     /// The node whose storaged is killed as soon as its replicas start.
     pub kill_storage_at_start: Cell<Option<usize>>,
-    /// Whether the last odd outcome is one that only a seal finds.
+    /// Whether the last injected divergence can be detected only by a seal.
     pub needs_seal: Cell<bool>,
     rng: RefCell<Random>,
 }
 
-/// Copies a directory with all that is in it.
+/// Copies a directory recursively.
 pub fn copy_dir(of: &Path, to: &Path) {
-    std::fs::create_dir_all(to).expect("room for a copy");
+    std::fs::create_dir_all(to).expect("failed to create the destination directory");
     for entry in std::fs::read_dir(of).into_iter().flatten().flatten() {
         let (from, to) = (entry.path(), to.join(entry.file_name()));
         if from.is_dir() {
             copy_dir(&from, &to);
         } else {
-            std::fs::copy(&from, &to).expect("room for a copy");
+            std::fs::copy(&from, &to).expect("failed to copy a file");
         }
     }
 }
 
 impl Cluster {
-    /// A cluster that does not run yet, with its trees in `dir`.
+    /// Creates a cluster that stores its trees in `dir`, without starting it.
     pub fn new(seed: u64, plan: Plan, world: Rc<Executor>, dir: &Path) -> Rc<Cluster> {
         let nodes = (0..plan.machines())
             .map(|number| Node::new(number, seed, &plan, &dir.join(format!("node{}", number + 1))))
@@ -111,28 +111,29 @@ impl Cluster {
         }
     }
 
-    /// The first violation; `None`: there is none.
+    /// Returns the first violation, if any.
     pub fn violation(&self) -> Option<Violation> {
         self.checks.borrow().violation().cloned()
     }
 
-    /// Counts a fault that took place.
+    /// Counts a fault that took effect.
     pub fn count_fault(&self) {
         self.faults.set(self.faults.get() + 1);
     }
 
-    /// Number of the node at an address.
+    /// Returns the number of the node at an address.
     pub fn node_at(&self, addr: &str) -> Option<usize> {
         self.nodes.iter().position(|node| node.addr() == addr)
     }
 
-    /// Number of the node with this id; `None`: it is not there any more, or has not said so since its start.
+    /// Returns the number of the node with this id, or `None` if the node is gone or has not reported its id since it
+    /// started.
     pub fn node_of(&self, id: NodeId) -> Option<usize> {
         let has_id = |node: &Node| node.copy_of.get().is_none() && node.gateway.borrow().id() == Some(id);
         self.nodes.iter().position(has_id)
     }
 
-    /// The members, as the leader shows them.
+    /// Returns the members in the leader's view.
     pub fn members(&self) -> Vec<usize> {
         let leader = nemesis::leader(self);
         let gateway = leader.map(|leader| self.nodes[leader].gateway.borrow());
@@ -142,7 +143,7 @@ impl Cluster {
         ids.into_iter().filter_map(|id| self.node_of(id)).collect()
     }
 
-    /// How many members have a vote, as the leader shows them.
+    /// Returns the number of voters in the leader's view.
     pub fn voters(&self) -> usize {
         let leader = nemesis::leader(self);
         let gateway = leader.map(|leader| self.nodes[leader].gateway.borrow());
@@ -151,14 +152,14 @@ impl Cluster {
         members.filter(|member| member.voter).count()
     }
 
-    /// Whether the leader shows a member at the address of a node.
+    /// Returns whether the leader lists a member at the node's address.
     pub fn is_shown(&self, number: usize) -> bool {
         self.member_at(number).is_some()
     }
 
-    /// The member that the leader shows at the address of a node.
+    /// Returns the member that the leader lists at the node's address.
     pub fn member_at(&self, number: usize) -> Option<NodeId> {
-        // The row of one that has moved may still have the old address.
+        // The metadata record of a node that has moved may still contain its old address.
         let places = [number, self.second_place(number)].map(addr);
         let leader = nemesis::leader(self)?;
         let gateway = self.nodes[leader].gateway.borrow();
@@ -167,7 +168,7 @@ impl Cluster {
         member.map(|member| member.id)
     }
 
-    /// Forgets a lost disk once its member is gone.
+    /// Clears `wiped` once the member that lost its disk has been removed.
     pub fn look_at_wiped(&self) {
         let Some((_, member)) = self.wiped.get() else {
             return;
@@ -182,7 +183,7 @@ impl Cluster {
         }
     }
 
-    /// Whether a node joins or leaves, as the leader shows it.
+    /// Returns whether a node is joining or leaving, according to the leader.
     pub fn is_changing(&self) -> bool {
         let leader = nemesis::leader(self);
         let spare = self.nodes.last().filter(|_| self.plan.bft.is_some() && self.plan.spares > 0);
@@ -196,7 +197,7 @@ impl Cluster {
             })
     }
 
-    /// Starts a node on a copy of a member's directory, which was made while that one was stopped.
+    /// Stops `member`, copies its data directory to node `number`, and starts both.
     pub fn start_copy(self: &Rc<Self>, member: usize, number: usize) {
         for stopped in [member, number] {
             self.kill_node(stopped, false);
@@ -214,7 +215,7 @@ impl Cluster {
         }
     }
 
-    /// The address to which a node can move.
+    /// Returns the index of the address to which a node can move.
     fn second_place(&self, number: usize) -> usize {
         number + self.nodes.len()
     }
@@ -226,7 +227,8 @@ impl Cluster {
         }
     }
 
-    /// Moves a node to its other address. All files are correct from then on, but a running consensusd has read an earlier one.
+    /// Moves a node to its other address. All configuration files are updated, but a running consensusd continues with
+    /// the old configuration.
     pub fn change_address(self: &Rc<Self>, number: usize) {
         self.kill_node(number, false);
         let is_moved = self.nodes[number].place.get() != number;
@@ -236,18 +238,19 @@ impl Cluster {
         self.power_on(number);
     }
 
-    /// The addresses that the nodes have in their files: of those that formed the cluster, and of those that have moved.
+    /// Returns the peer addresses in the configuration files: those of the initial members and of the nodes that have
+    /// moved.
     pub fn known_addrs(&self) -> Vec<String> {
         let known = self.nodes.iter().filter(|node| self.is_known(node));
         known.map(Node::addr).collect()
     }
 
-    /// Whether the others' files have this node.
+    /// Returns whether the other nodes' configuration files list this node.
     pub fn is_known(&self, node: &Node) -> bool {
         node.number < self.plan.nodes || node.has_moved.get()
     }
 
-    /// Gives a node an empty disk.
+    /// Restarts a node with an empty disk.
     pub fn wipe(self: &Rc<Self>, number: usize) {
         self.kill_node(number, false);
         let node = &self.nodes[number];
@@ -259,32 +262,32 @@ impl Cluster {
         self.power_on(number);
     }
 
-    /// Draws how long a durable write takes, in nanoseconds.
+    /// Samples the latency of a durable write, in nanoseconds.
     pub fn write_ns(&self) -> u64 {
         20_000 + self.rng.borrow_mut().around(self.plan.write_us * 1_000)
     }
 
-    /// Draws how long a thread of storaged works at a time, in nanoseconds.
+    /// Samples the duration of one unit of work on a storaged thread, in nanoseconds.
     pub fn work_ns(&self) -> u64 {
         5_000 + self.rng.borrow_mut().around(50_000)
     }
 
-    /// Draws how long a supervisor takes to restart a daemon, in nanoseconds.
+    /// Samples the time that a supervisor takes to restart a daemon, in nanoseconds.
     fn restart_ns(&self) -> u64 {
         5_000_000 + self.rng.borrow_mut().around(20_000_000)
     }
 
-    /// The rings and boards that a daemon inherits from its supervisor.
+    /// Returns the rings and status pages that a daemon inherits from its supervisor.
     ///
     /// # Panics
-    /// The supervisor does not run, or a ring is corrupt.
+    /// Panics if the supervisor is not running or a ring is corrupt.
     pub fn attach(&self, node: usize, role: Role) -> Inheritance {
         let memory = self.nodes[node].memory.borrow();
-        let memory = memory.as_ref().expect("the supervisor runs");
+        let memory = memory.as_ref().expect("the supervisor should be running");
         NodeInProcess::attach(memory, role)
     }
 
-    /// Starts a daemon, unless it runs or its supervisor does not.
+    /// Starts a daemon, unless it is already running or its supervisor is down.
     pub fn start(self: &Rc<Self>, number: usize, role: Role) {
         let node = &self.nodes[number];
         if node.daemon(role).is_some() || !node.is_up() {
@@ -304,7 +307,7 @@ impl Cluster {
         self.world.spawn(Some(process), body);
     }
 
-    /// Starts a supervisor and its daemons, unless it runs or the node is lost.
+    /// Starts a supervisor and its daemons, unless the node is already running or permanently lost.
     pub fn power_on(self: &Rc<Self>, number: usize) {
         let node = &self.nodes[number];
         if node.is_up() || node.lost.get() {
@@ -317,7 +320,7 @@ impl Cluster {
         }
     }
 
-    /// Kills a daemon, which is not restarted. `false`: it did not run.
+    /// Kills a daemon without restarting it. Returns `false` if it was not running.
     pub fn kill(self: &Rc<Self>, number: usize, role: Role) -> bool {
         let node = &self.nodes[number];
         let Some(process) = node.daemons.borrow_mut().remove(&role) else {
@@ -341,7 +344,8 @@ impl Cluster {
         true
     }
 
-    /// Ends a gatewayd's connections. The other ends notice at once, or by a timeout if the machine has stopped or the network is cut.
+    /// Closes a gatewayd's connections. Peers notice immediately, or after a timeout if the machine is down or the
+    /// network is partitioned.
     fn end_connections(self: &Rc<Self>, number: usize) {
         let connections = |from: bool| {
             let of = |key: &ConnectionKey| number == if from { key.from } else { key.to };
@@ -362,7 +366,7 @@ impl Cluster {
         }
     }
 
-    /// Breaks a connection after so many nanoseconds, unless it has been replaced by then.
+    /// Breaks a connection after `ns` nanoseconds, unless it has been replaced by then.
     pub fn break_later(self: &Rc<Self>, key: ConnectionKey, connection: Option<u64>, ns: u64) {
         let Some(connection) = connection else { return };
         let cluster = self.clone();
@@ -374,7 +378,7 @@ impl Cluster {
         });
     }
 
-    /// Kills a daemon, and has its supervisor restart it. `false`: it did not run.
+    /// Kills a daemon and schedules its restart. Returns `false` if it was not running.
     pub fn kill_and_restart(self: &Rc<Self>, number: usize, role: Role) -> bool {
         let ran = self.kill(number, role);
         if ran {
@@ -383,17 +387,17 @@ impl Cluster {
         ran
     }
 
-    /// Has the supervisor restart a daemon.
+    /// Schedules the restart of a daemon by its supervisor.
     pub fn restart_later(self: &Rc<Self>, number: usize, role: Role) {
         self.restart_after(number, role, 0);
     }
 
-    /// Has the supervisor restart a daemon after a pause, in nanoseconds.
+    /// Schedules the restart of a daemon with an additional delay of `pause_ns` nanoseconds.
     fn restart_after(self: &Rc<Self>, number: usize, role: Role, pause_ns: u64) {
         let cluster = self.clone();
         let start = self.supervisor(number);
         self.world.after(self.restart_ns() + pause_ns, move || {
-            // Only the supervisor that was running when it died.
+            // Only the supervisor instance that saw the daemon die restarts it.
             if cluster.supervisor(number) == start {
                 cluster.start(number, role);
             }
@@ -405,7 +409,8 @@ impl Cluster {
         memory.as_ref().map(|memory| memory.memory().start())
     }
 
-    /// Kills a node with its supervisor and rings. `machine`: the machine stops, too. `false`: it did not run.
+    /// Kills a node, including its supervisor and rings. If `machine` is set, the machine also goes down. Returns
+    /// `false` if the node was not running.
     pub fn kill_node(self: &Rc<Self>, number: usize, machine: bool) -> bool {
         let ran = self.nodes[number].is_up();
         self.nodes[number].machine.set(!machine);
@@ -422,18 +427,18 @@ impl Cluster {
             self.kill(number, role);
         }
         if let Some(memory) = self.nodes[number].memory.borrow_mut().as_mut() {
-            memory.renew_links(Role::Consensus, Role::Storage).expect("memory for links");
+            memory.renew_links(Role::Consensus, Role::Storage).expect("failed to allocate new links");
         }
         for role in [Role::Consensus, Role::Storage] {
             self.restart_later(number, role);
         }
     }
 
-    /// Handles a storaged that has ended by itself: a violation, unless a fault explains it.
+    /// Handles a storaged that exited on its own. This is a violation unless an injected fault explains it.
     pub fn storage_ended(self: &Rc<Self>, process: Process, ended: &Ended) {
         let number = process.node;
         let node = &self.nodes[number];
-        // The path of the directory differs from run to run.
+        // Hide the data directory, whose path differs between runs.
         let dir = &node.first_config.server.data_dir;
         let what = format!("storaged of node{}: {ended:?}", number + 1).replace(dir, "data");
         self.world.note(|| what.clone());
@@ -447,14 +452,15 @@ impl Cluster {
             self.violated("ENDS", what);
         }
         if storage::is_final(ended) {
-            // The supervisor never restarts it by itself.
+            // The supervisor does not restart storaged after this error.
             node.lost.set(true);
             let cluster = self.clone();
             self.world.after(0, move || {
                 cluster.kill_node(number, false);
             });
         } else {
-            // As in the supervisor: no pause at first, then 50 ms that double up to 2 s, until a run has lasted for a second.
+            // Back off as the supervisor does: no delay at first, then 50 ms doubling up to 2 s. A run that lasts a
+            // second resets the backoff.
             let lasted = self.world.now_ns() - node.storage_since.get();
             let brief_runs = if lasted < 1_000_000_000 { node.brief_runs.get() + 1 } else { 0 };
             node.brief_runs.set(brief_runs);
@@ -464,7 +470,7 @@ impl Cluster {
         }
     }
 
-    /// Cuts directions, and breaks their connections once the ends give them up.
+    /// Cuts the network in the given directions, and breaks the affected connections when they time out.
     pub fn cut(self: &Rc<Self>, directions: Vec<(usize, usize)>) {
         let limits = self.network.borrow_mut().cut(directions);
         for (key, connection, patience) in limits {
@@ -479,9 +485,9 @@ impl Cluster {
         }
     }
 
-    /// Breaks all connections to a node, and lets no new ones be made. It can still dial others.
+    /// Breaks all inbound connections of a node and blocks new ones. The node can still dial others.
     pub fn block_connections_to(self: &Rc<Self>, node: usize) {
-        self.world.note(|| format!("nobody connects to node{}", node + 1));
+        self.world.note(|| format!("connections to node{} are blocked", node + 1));
         self.network.borrow_mut().close_to(node, self.nodes.len());
         let connections = self.network.borrow().connections(|key| key.to == node);
         for key in connections {
@@ -489,14 +495,14 @@ impl Cluster {
         }
     }
 
-    /// Sends the frames that a cut has held back.
+    /// Sends the frames that were held back while the network was cut.
     pub fn send_held(self: &Rc<Self>, held: Vec<(ConnectionKey, Bytes)>) {
         for (key, frame) in held {
             send_frame(self, key, frame);
         }
     }
 
-    /// Checks the state of a node's consensusd, and has it lie if it is to.
+    /// Checks the state of a node's consensusd, and applies its Byzantine behaviour, if any.
     pub fn observe_host(self: &Rc<Self>, number: usize, host: &mut Host) {
         if let Some(validator) = host.validator_mut() {
             validator.set_lie(self.plan.lie(number).filter(|_| self.are_lying.get()));
@@ -521,7 +527,7 @@ impl Cluster {
     /// Checks the state of a node's storaged.
     pub fn observe_storage(&self, number: usize, shard: &SimShard) {
         if self.nodes[number].old.get() && shard.store().level() > 0 {
-            let what = format!("node{} does not know the level", number + 1);
+            let what = format!("node{} does not support the cluster's format level", number + 1);
             self.violated("MEM-6", what);
         }
         let (log, store) = (shard.log(), shard.store());
@@ -539,7 +545,7 @@ impl Cluster {
         }
     }
 
-    /// Checks the chain, the seal and the standing of a replica.
+    /// Checks the chain, seal and integrity status of a replica.
     pub fn observe_chain(&self, number: usize, store: &Store, group: GroupId) {
         let node = &self.nodes[number];
         let checked = self.chains.borrow_mut().check(node, store, group);

@@ -12,10 +12,10 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::Notify;
 
-/// The main loop turns at least so often, as in consensusd.
+/// The maximum interval between iterations of the main loop, as in consensusd.
 const TICK: Duration = Duration::from_millis(20);
 
-/// One run of consensusd, which lasts until it is killed.
+/// Runs consensusd until it is killed.
 pub async fn run(cluster: Rc<Cluster>, number: usize) {
     let node = &cluster.nodes[number];
     let mut inheritance = cluster.attach(number, Role::Consensus);

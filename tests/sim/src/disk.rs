@@ -1,4 +1,5 @@
-//! A node's simulated disk for the log, which outlives each run of storaged. The trees of the state machines are in a real directory (ADR 18).
+//! A node's simulated log disk, which survives restarts of storaged. The state machines store their trees in a real
+//! directory (ADR 18).
 
 use mareedb_history::Random;
 use mareedb_storaged::io::{Disk, SimDisk};
@@ -6,34 +7,34 @@ use parking_lot::Mutex;
 use std::io;
 use std::sync::Arc;
 
-/// The log's disk, in memory. Cloning it gives another handle.
+/// An in-memory log disk. Clones are handles to the same disk.
 #[derive(Clone)]
 pub struct LogDisk(Arc<Mutex<SimDisk>>);
 
 impl LogDisk {
-    /// An empty disk.
+    /// Creates an empty disk.
     pub fn new(seed: u64) -> LogDisk {
         LogDisk(Arc::new(Mutex::new(SimDisk::new(seed))))
     }
 
-    /// Replaces it by an empty one.
+    /// Replaces the disk with an empty one.
     pub fn wipe(&self, seed: u64) {
         *self.0.lock() = SimDisk::new(seed);
     }
 
-    /// Makes it a copy of another one.
+    /// Replaces the disk with a copy of `other`.
     pub fn copy_from(&self, other: &LogDisk) {
         let mut copy = other.0.lock().clone();
         copy.limit(None);
         *self.0.lock() = copy;
     }
 
-    /// Calls `act` with the simulated disk.
+    /// Calls `f` with the simulated disk.
     pub fn with<T>(&self, act: impl FnOnce(&mut SimDisk) -> T) -> T {
         act(&mut self.0.lock())
     }
 
-    /// Flips a bit of a segment. `false`: there is no segment.
+    /// Flips a random bit in a segment. Returns `false` if there are no segments.
     pub fn rot(&self, rng: &mut Random) -> bool {
         self.with(|disk| {
             let Ok(segments) = disk.segments() else {
@@ -44,9 +45,9 @@ impl LogDisk {
             }
             let segment = *rng.pick(&segments);
             let bytes = disk.bytes(segment).unwrap_or(0);
-            // Most of a segment is empty; its beginning is not.
+            // Prefer the start of the segment, because the rest is mostly empty.
             let bytes = if rng.chance(700) { bytes.min(16 << 10) } else { bytes };
-            let bit = usize::try_from(rng.below(bytes * 8)).expect("a small segment");
+            let bit = usize::try_from(rng.below(bytes * 8)).expect("the bit offset fits in a usize");
             disk.flip(segment, bit);
             true
         })

@@ -1,4 +1,4 @@
-//! Nodes that are lost while the cluster forms. The others have to serve without them (FORM-3).
+//! Injects the loss of nodes during cluster formation. The remaining nodes must serve requests without them (FORM-3).
 
 use crate::cluster::Cluster;
 use mareedb_history::Random;
@@ -6,19 +6,19 @@ use std::rc::Rc;
 
 const MS: u64 = 1_000_000;
 
-/// The nodes that are lost, when, and how.
+/// Describes which nodes are lost, and when and how.
 #[derive(Clone, Debug)]
 pub struct EarlyLoss {
-    /// The lost nodes: a minority.
+    /// The lost nodes, which are always a minority.
     pub nodes: Vec<usize>,
-    /// In nanoseconds after the start of all nodes.
+    /// The time of the loss, in nanoseconds after all nodes have started.
     pub at_ns: u64,
-    /// Whether they are cut off. Otherwise they are killed.
+    /// Whether the nodes are isolated instead of killed.
     pub cut: bool,
 }
 
 impl EarlyLoss {
-    /// Draws the loss of a seed; `None`: no node is lost.
+    /// Generates the loss for a seed, or returns `None` if no node is lost.
     pub fn of(seed: u64, nodes: usize) -> Option<EarlyLoss> {
         let mut rng = Random::of(seed, 11);
         if rng.chance(600) {
@@ -33,10 +33,10 @@ impl EarlyLoss {
         })
     }
 
-    /// Kills the nodes, or cuts them off.
+    /// Kills or isolates the nodes.
     pub fn strike(&self, cluster: &Rc<Cluster>) {
         let (nodes, cut) = (&self.nodes, self.cut);
-        cluster.world.note(|| format!("lost while the cluster forms: {nodes:?}, cut off: {cut}"));
+        cluster.world.note(|| format!("nodes lost during cluster formation: {nodes:?}, isolated: {cut}"));
         if !cut {
             for node in nodes {
                 cluster.kill_node(*node, false);
@@ -49,7 +49,7 @@ impl EarlyLoss {
         cluster.cut(directions.collect());
     }
 
-    /// Brings the nodes back.
+    /// Reconnects or restarts the nodes.
     pub fn heal(&self, cluster: &Rc<Cluster>) {
         let held = cluster.network.borrow_mut().heal_all();
         cluster.send_held(held);

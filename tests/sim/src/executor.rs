@@ -1,7 +1,9 @@
-//! The executor: runs the tasks of all processes of all nodes in one thread, in virtual time and an order that follows from the seed.
+//! A deterministic executor that runs the tasks of all processes on one thread, in virtual time and in an order that
+//! the seed determines.
 //!
-//! The next task is drawn from the ready ones, sorted by number, so that the order in which they were woken, which libraries may leave to chance, changes
-//! nothing (ADR 18). Each step takes a little time, and when no task is ready, time jumps to the next timer.
+//! The next task is picked at random from the ready tasks, sorted by number. The wake-up order, which may be
+//! nondeterministic in libraries, therefore has no effect (ADR 18). Each step advances time slightly. When no task is
+//! ready, time jumps to the next timer.
 
 use crate::trace::Trace;
 use mareedb_history::Random;
@@ -23,19 +25,19 @@ use std::time::{Duration, Instant};
 
 /// Nanoseconds of virtual time that a step takes.
 const STEP_NS: u64 = 1_000;
-/// Virtual time at the start, so that clocks may be behind.
+/// The initial virtual time. It is nonzero so that clocks can lag behind it.
 const BEGIN_NS: u64 = 1_000_000_000;
-/// The wall clocks' time at the start, in milliseconds since 1970.
+/// The initial wall-clock time, in milliseconds since the Unix epoch.
 const WALL_BEGIN_MS: u64 = 1_750_000_000_000;
 
 /// One run of a daemon.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Process {
-    /// Number of its node.
+    /// The number of the node.
     pub node: usize,
     /// The daemon.
     pub role: Role,
-    /// Number of the run, from 1.
+    /// The number of the run, starting at 1.
     pub run: u32,
 }
 
@@ -45,12 +47,12 @@ impl fmt::Display for Process {
     }
 }
 
-/// A panic of a task, which ends the simulation.
+/// A panic in a task, which stops the simulation.
 #[derive(Clone, Debug)]
 pub struct Panicked {
-    /// `None`: a task of the simulation itself.
+    /// The process that panicked, or `None` for one of the simulator's own tasks.
     pub process: Option<Process>,
-    /// The panic's message and place.
+    /// The panic's message and source location.
     pub message: String,
 }
 
@@ -58,7 +60,7 @@ type Body = Pin<Box<dyn Future<Output = ()>>>;
 
 struct Task {
     process: Option<Process>,
-    /// `None` while it runs.
+    /// The task's future, or `None` while it is being polled.
     body: Option<Body>,
     waker: Waker,
 }
@@ -85,25 +87,25 @@ enum Due {
 /// A node's clocks.
 #[derive(Clone, Copy, Debug, Default)]
 struct Clocks {
-    /// By how much the monotonic clock runs too fast, in millionths.
+    /// The drift of the monotonic clock, in parts per million. A positive value makes it run fast.
     drift_ppm: i64,
-    /// How far ahead the wall clock is, in milliseconds.
+    /// The offset of the wall clock, in milliseconds. A positive value puts it ahead.
     wall_ms: i64,
 }
 
 impl Clocks {
     fn local(self, ns: u64) -> u64 {
-        // Some hours times some percent: far from what 64 bits hold.
+        // A few hours at a drift of a few percent cannot overflow 64 bits.
         let drift = ns.cast_signed() * self.drift_ppm / 1_000_000;
-        ns.checked_add_signed(drift).expect("a clock within its range")
+        ns.checked_add_signed(drift).expect("clock overflow")
     }
 
-    /// The first true time at which the monotonic clock shows `local`.
+    /// Returns the earliest true time at which the monotonic clock reaches `local`.
     fn global(self, local: u64) -> u64 {
         let rate = 1_000_000_u64.saturating_add_signed(self.drift_ppm);
         let (whole, part) = (local / rate, local % rate);
         let mut ns = whole * 1_000_000 + part * 1_000_000 / rate;
-        // Rounding may have gone too far, or not far enough.
+        // Correct rounding errors in either direction.
         while ns > 0 && self.local(ns - 1) >= local {
             ns -= 1;
         }
@@ -129,7 +131,7 @@ pub struct Executor {
     entropy: RefCell<Random>,
     tasks: RefCell<BTreeMap<u64, Task>>,
     next_task: Cell<u64>,
-    /// Ascending.
+    /// The numbers of the ready tasks, in ascending order.
     ready: RefCell<Vec<u64>>,
     /// Ready tasks of processes that are stopped.
     held: RefCell<BTreeSet<u64>>,
@@ -148,7 +150,7 @@ pub struct Executor {
 }
 
 impl Executor {
-    /// Creates an executor for this number of nodes.
+    /// Creates an executor for `nodes` nodes.
     pub fn new(seed: u64, nodes: usize) -> Rc<Executor> {
         Rc::new(Executor {
             base: Instant::now(),
@@ -178,22 +180,22 @@ impl Executor {
         self.cancelled.get_or_init(|| flag);
     }
 
-    /// Nanoseconds since the simulation began.
+    /// Returns the virtual time since the start of the simulation, in nanoseconds.
     pub fn now_ns(&self) -> u64 {
         self.now.get() - BEGIN_NS
     }
 
-    /// Milliseconds since the simulation began.
+    /// Returns the virtual time since the start of the simulation, in milliseconds.
     pub fn now_ms(&self) -> u64 {
         self.now_ns() / 1_000_000
     }
 
-    /// What a node's monotonic clock shows, in microseconds.
+    /// Reads a node's monotonic clock, in microseconds.
     pub fn up_us_of(&self, node: usize) -> u64 {
         self.clocks.borrow()[node].local(self.now.get()) / 1_000
     }
 
-    /// Number of steps so far: each is one poll of a task.
+    /// Returns the number of steps so far. A step is one poll of a task.
     pub fn steps(&self) -> u64 {
         self.steps.get()
     }
@@ -203,7 +205,7 @@ impl Executor {
         self.trace.note(self.now_ns(), what);
     }
 
-    /// Sets by how much a node's monotonic clock runs too fast.
+    /// Sets the drift of a node's monotonic clock, in parts per million.
     pub fn set_drift(&self, node: usize, ppm: i64) {
         self.clocks.borrow_mut()[node].drift_ppm = ppm;
     }
@@ -213,17 +215,17 @@ impl Executor {
         self.clocks.borrow_mut()[node].wall_ms = ahead_ms;
     }
 
-    /// Starts a process, which may have tasks from now on.
+    /// Registers a process so that it can spawn tasks.
     pub fn start_process(&self, process: Process) {
         self.alive.borrow_mut().insert(process);
     }
 
-    /// Whether a process runs or is stopped.
+    /// Returns whether a process is alive, which includes being paused.
     pub fn is_alive(&self, process: Process) -> bool {
         self.alive.borrow().contains(&process)
     }
 
-    /// Kills a process: its tasks are dropped.
+    /// Kills a process by dropping its tasks.
     pub fn kill(&self, process: Process) {
         self.alive.borrow_mut().remove(&process);
         self.stopped.borrow_mut().remove(&process);
@@ -238,33 +240,33 @@ impl Executor {
         self.running.set(before);
     }
 
-    /// Stops a process: its tasks wait until it is resumed.
+    /// Pauses a process. Its tasks do not run until it is resumed.
     pub fn stop(&self, process: Process) {
         if self.is_alive(process) {
             self.stopped.borrow_mut().insert(process);
         }
     }
 
-    /// Whether a process is stopped.
+    /// Returns whether a process is paused.
     pub fn is_stopped(&self, process: Process) -> bool {
         self.stopped.borrow().contains(&process)
     }
 
-    /// Lets a stopped process go on.
+    /// Resumes a paused process.
     pub fn resume(&self, process: Process) {
         if self.stopped.borrow_mut().remove(&process) {
             self.woken.lock().extend(std::mem::take(&mut *self.held.borrow_mut()));
         }
     }
 
-    /// Spawns a task; `None`: of the simulation itself.
+    /// Spawns a task in `process`, or in the simulator itself if that is `None`.
     pub fn spawn(&self, process: Option<Process>, body: impl Future<Output = ()> + 'static) {
         self.add(process, Box::pin(body));
     }
 
     fn add(&self, process: Option<Process>, body: Body) {
         if process.is_some_and(|process| !self.is_alive(process)) {
-            // A destructor of the killed process spawns it.
+            // The task comes from a destructor of the killed process.
             return;
         }
         let number = self.next_task.get();
@@ -275,7 +277,7 @@ impl Executor {
         self.woken.lock().push(number);
     }
 
-    /// Calls a function after so many nanoseconds.
+    /// Calls a function after `ns` nanoseconds.
     pub fn after(&self, ns: u64, call: impl FnOnce() + 'static) {
         self.schedule(self.now.get() + ns, Due::Call(Box::new(call)));
     }
@@ -301,7 +303,7 @@ impl Executor {
         bells.entry((node, waiter)).or_default().clone()
     }
 
-    /// Waits until a doorbell rings, or has rung since the last time.
+    /// Waits until a doorbell rings. Completes immediately if it has rung since the last wait.
     pub fn wait_for_bell(&self, node: usize, waiter: Waiter) -> impl Future<Output = ()> + use<> {
         let bell = self.bell(node, waiter);
         std::future::poll_fn(move |context| {
@@ -313,10 +315,10 @@ impl Executor {
         })
     }
 
-    /// Runs until so many nanoseconds have passed, or until `done`, which is called whenever no task is ready.
+    /// Runs for `ns` nanoseconds or until `done` returns `true`. `done` is called whenever no task is ready.
     ///
     /// # Errors
-    /// A task panicked, or the run was cancelled.
+    /// Returns an error if a task panics or the run is cancelled.
     pub fn run(&self, ns: u64, done: &dyn Fn() -> bool) -> Result<(), Panicked> {
         let end = self.now.get() + ns;
         let cancelled = self.cancelled.get();
@@ -384,8 +386,8 @@ impl Executor {
     fn step(&self, number: u64) -> Result<(), Panicked> {
         let (process, mut body, waker) = {
             let mut tasks = self.tasks.borrow_mut();
-            let task = tasks.get_mut(&number).expect("it was drawn");
-            let body = task.body.take().expect("it does not run");
+            let task = tasks.get_mut(&number).expect("the selected task should exist");
+            let body = task.body.take().expect("the task should not already be running");
             (task.process, body, task.waker.clone())
         };
         self.steps.set(self.steps.get() + 1);
@@ -401,7 +403,7 @@ impl Executor {
                         task.body = Some(body);
                         None
                     }
-                    // Its process was killed while it ran.
+                    // The process was killed while this task was running.
                     None => Some(body),
                 }
             }
@@ -412,7 +414,7 @@ impl Executor {
             Err(payload) => {
                 let message = crate::panics::message(&*payload);
                 self.running.set(None);
-                // Its destructors may panic, too.
+                // The task's destructors may also panic.
                 let dropped = catch_unwind(AssertUnwindSafe(|| drop(body)));
                 drop(dropped);
                 return Err(Panicked { process, message });
@@ -439,7 +441,7 @@ impl Executor {
         }
     }
 
-    /// Drops all tasks, in an order that follows from the seed.
+    /// Drops all tasks in a deterministic order.
     pub fn clear(&self) {
         let alive: Vec<Process> = self.alive.borrow().iter().copied().collect();
         for process in alive {
@@ -485,7 +487,7 @@ impl World for Executor {
 
     fn wake_at(&self, at: Instant, waker: &Waker) -> (u64, u64) {
         let local = at.saturating_duration_since(self.base).as_nanos();
-        let local = u64::try_from(local).expect("a clock within its range");
+        let local = u64::try_from(local).expect("clock overflow");
         let at = self.clocks_of(self.running.get()).global(local);
         self.schedule(at, Due::Wake(waker.clone()))
     }
@@ -501,16 +503,16 @@ impl World for Executor {
     }
 }
 
-/// The message of a panic.
+/// Extracts the message from a panic payload.
 pub(crate) fn text(payload: &(dyn Any + Send)) -> String {
     payload
         .downcast_ref::<&str>()
         .map(|text| (*text).to_owned())
         .or_else(|| payload.downcast_ref::<String>().cloned())
-        .unwrap_or_else(|| "no text".into())
+        .unwrap_or_else(|| "non-string panic payload".into())
 }
 
-/// Lets the other ready tasks have their turn.
+/// Yields to the other ready tasks.
 pub async fn yield_now() {
     let mut yielded = false;
     std::future::poll_fn(|context| {

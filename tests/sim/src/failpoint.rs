@@ -1,26 +1,27 @@
-//! Which violations show that a failpoint was noticed: those of the invariant that it breaks, and daemons that end with a matching message. Others do
-//! not show that the simulation watches over that invariant.
+//! Defines which violations count as detecting a failpoint: violations of the invariant that it breaks, and daemon
+//! exits with a matching message. Any other violation does not prove that the simulation checks that invariant.
 
 use crate::checks::Violation;
 use crate::plan::{Kind, Plan};
 use mareedb_consensusd::bft::byzantine::Lie;
 use mareedb_ipc::world::Failpoint;
 
-/// Ids of the invariants that a failpoint breaks, and words of a daemon that ends or raises an alarm because of it. The table in docs/simulation.md has them, too.
+/// Returns the ids of the invariants that a failpoint breaks, and substrings of the exit or alarm messages that it
+/// causes. The table in docs/simulation.md must match.
 pub fn signs(fault: Failpoint) -> &'static [&'static str] {
     match fault {
         Failpoint::RestoreAlways | Failpoint::AppendNotAwaited => &["RAFT-2", "RAFT-7"],
         Failpoint::TruncationIgnored => &["RAFT-2"],
-        // A stale read may also show in the revisions.
+        // The revision checker may also detect a stale read.
         Failpoint::LeaseReads | Failpoint::RestoredReads | Failpoint::ReadsUnapplied | Failpoint::OldAnswersConfirm => {
             &["LIN-1", "LIN-3"]
         }
-        // Two leaders of one term write two entries to one position.
+        // Two leaders in the same term write different entries to the same position.
         Failpoint::VoteNotAwaited => &["RAFT-1", "RAFT-2"],
         Failpoint::HeadBeforeDurable => &["RAFT-2", "RAFT-7", "was acknowledged"],
         Failpoint::RedeliveryTaken => &["LOG-6", "RAFT-2"],
         Failpoint::ApplyBeyondCommit => &["LIN-2", "DET-1", "RAFT-7"],
-        // A write that takes effect twice has two revisions, one of which is in no answer.
+        // A write that takes effect twice has two revisions, one of which appears in no response.
         Failpoint::RepeatsApplied => &["ONCE-1", "LIN-3"],
         Failpoint::EpochIgnored => &["EPOCH"],
         Failpoint::ClockInApply => &["DET-1"],
@@ -32,21 +33,21 @@ pub fn signs(fault: Failpoint) -> &'static [&'static str] {
         | Failpoint::ImpatientAppends => &["LIVE"],
         Failpoint::LateProposed => &["ONCE-2"],
         Failpoint::FounderBegins => &["FORM-3"],
-        // It votes and acknowledges in the place of the true one.
-        // The raft library notices, too, that a follower lacks what it had acknowledged.
+        // The clone votes and acknowledges on behalf of the real member. The Raft library also detects that a follower
+        // is missing entries that it acknowledged.
         Failpoint::CopyCounts => &["RAFT-1", "RAFT-2", "RAFT-7", "log reversion"],
         Failpoint::StrangersRefused | Failpoint::JointStays => &["LIVE"],
         Failpoint::JoinerBegins => &["RAFT-1", "RAFT-2", "RAFT-7"],
         Failpoint::LevelAssumed => &["MEM-6"],
-        // The next version of a key has the number of the one before.
+        // A new version of a key reuses the previous version number.
         Failpoint::RecentOutdated => &["ONCE-1", "DET-1", "LIN-3"],
         Failpoint::GapsKept => &["DET-1", "LIN-1"],
         Failpoint::ValuesEarly => &["SM-13"],
-        // A read of the past finds nothing, or what was there before.
+        // A historical read returns nothing, or an older version.
         Failpoint::HistoryEarly => &["LIN-2", "LIN-3"],
         Failpoint::QuarantineServes => &["TL-4"],
         Failpoint::CopiesOutvote => &["differs from the majority"],
-        // The others tell it of the vote that it has forgotten, unless it signs another one first.
+        // Peers report the forgotten vote to the node, unless it signs a conflicting vote first.
         Failpoint::JournalForgotten | Failpoint::SentBeforeDurable => &["BFT-1", "BFT-2"],
         Failpoint::NotAsked => &["BFT-3"],
         Failpoint::SnapshotBelieved => &["TL-1", "DET-1", "differs from the majority"],
@@ -55,22 +56,22 @@ pub fn signs(fault: Failpoint) -> &'static [&'static str] {
         Failpoint::ElapsedUnchecked => &["BFT-22"],
         Failpoint::CommandsUnread => &["cannot decode"],
         Failpoint::SessionsShared | Failpoint::BundlesUnsigned => &["INVENTED"],
-        // The client is answered, and its key is not written.
+        // The client gets a response, but its key is not written.
         Failpoint::FingerprintBelieved => &["LIN-1", "LIN-3"],
         Failpoint::BundlesRepeated => &["BFT-12"],
         Failpoint::FloodKept => &["BFT-14"],
         Failpoint::ReadsAskFew => &["LIN-1", "LIN-3"],
-        // The old half has the keys as they were, or has swept them out.
+        // The parent partition holds stale copies of the keys, or has already removed them.
         Failpoint::ForeignKeysRead | Failpoint::ForeignKeysWritten => &["LIN-1", "LIN-3", "ONCE-1", "TXN-1"],
         Failpoint::SplitUnfrozen => &["PART-2"],
         Failpoint::SplitEndsEarly => &["PART-3"],
         Failpoint::SleepsUnheard => &["LIVE-8"],
         Failpoint::KeysNotInherited => &["ONCE-1"],
-        // The partition has no leader for good.
+        // The partition is permanently leaderless.
         Failpoint::DropsUnconfirmed => &["LIVE"],
-        // Tests of consensusd show these.
+        // The consensusd tests cover these failpoints.
         Failpoint::RowsUncompared | Failpoint::VotersUnready | Failpoint::RowsOutdated => &[],
-        // Tests of storaged show these.
+        // The storaged tests cover these failpoints.
         Failpoint::ChangesUnchecked
         | Failpoint::ChangesEarly
         | Failpoint::ProgressByClock
@@ -83,7 +84,7 @@ pub fn signs(fault: Failpoint) -> &'static [&'static str] {
     }
 }
 
-/// The liar that makes use of a failpoint.
+/// Returns the Byzantine behaviour that exploits a failpoint.
 fn exploited_by(fault: Failpoint) -> Option<Lie> {
     Some(match fault {
         Failpoint::SnapshotBelieved | Failpoint::CertificateBelieved | Failpoint::BundlesUnsigned => Lie::Forge,
@@ -98,13 +99,13 @@ fn exploited_by(fault: Failpoint) -> Option<Lie> {
     })
 }
 
-/// Whether a failpoint is in the code of BFT mode.
+/// Returns whether a failpoint is in the BFT code.
 pub fn is_of_bft(fault: Failpoint) -> bool {
     let of_disks = [Failpoint::JournalForgotten, Failpoint::SentBeforeDurable, Failpoint::NotAsked];
     of_disks.contains(&fault) || exploited_by(fault).is_some()
 }
 
-/// Whether a failpoint is in the code of partitions.
+/// Returns whether a failpoint is in the partitioning code.
 pub fn is_of_partitions(fault: Failpoint) -> bool {
     matches!(
         fault,
@@ -118,7 +119,8 @@ pub fn is_of_partitions(fault: Failpoint) -> bool {
     )
 }
 
-/// Whether a run can show a failpoint: some need members that change, or replicas that are tampered with.
+/// Returns whether a run with this plan can detect a failpoint. For example, some failpoints need membership changes or
+/// tampered replicas.
 pub fn can_show(fault: Failpoint, plan: &Plan) -> bool {
     match fault {
         Failpoint::CopyCounts
@@ -130,15 +132,15 @@ pub fn can_show(fault: Failpoint, plan: &Plan) -> bool {
         Failpoint::DropsUnconfirmed => plan.partitions.is_some_and(|it| it.spreads) && plan.machines() > 3,
         Failpoint::SplitUnfrozen => plan.think_ms <= 150 && plan.write_us >= 2_000,
         Failpoint::NotAsked => plan.kinds == [Kind::OldDisk],
-        // The height has to be open still when the node is back.
+        // The height must still be undecided when the node restarts.
         Failpoint::SentBeforeDurable => plan.kinds.contains(&Kind::Nodes) && plan.write_us > 10_000,
         Failpoint::ReadsAskFew => plan.kinds.contains(&Kind::Eclipse),
         _ => exploited_by(fault).is_none_or(|lie| plan.bft.as_ref().is_some_and(|it| it.has_lie(lie))),
     }
 }
 
-/// Whether a run is likely to show a failpoint. One run in hundreds shows the rare ones, so a search tries only the
-/// plans that provoke them.
+/// Returns whether a run with this plan is likely to detect a failpoint. Only one run in hundreds detects the rare
+/// ones, so a search tries only the plans that provoke them.
 pub fn is_likely_to_show(fault: Failpoint, plan: &Plan) -> bool {
     let is_busy = plan.nodes == 3 && plan.spares == 0 && plan.gap_ms <= 1_000 && plan.think_ms <= 150;
     let has_slow_disks = plan.write_us > 10_000;
@@ -164,7 +166,7 @@ pub fn is_likely_to_show(fault: Failpoint, plan: &Plan) -> bool {
     provokes && can_show(fault, plan)
 }
 
-/// Whether a violation shows that this failpoint was noticed.
+/// Returns whether a violation counts as detecting this failpoint.
 pub fn shows(fault: Failpoint, violation: &Violation) -> bool {
     let mut signs = signs(fault).iter();
     match violation.id {
@@ -184,7 +186,7 @@ mod tests {
     #[test]
     fn the_table_in_the_docs_has_the_signs_of_each_failpoint() {
         let page = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/simulation.md");
-        let page = std::fs::read_to_string(page).expect("the page");
+        let page = std::fs::read_to_string(page).expect("failed to read docs/simulation.md");
         for fault in Failpoint::ALL {
             let name = format!("| `{fault:?}` |");
             let row = page.lines().find(|line| line.starts_with(&name));

@@ -1,7 +1,8 @@
-//! A model of gatewayd: carries frames, keeps connections, makes calls for clients.
+//! A model of gatewayd that forwards frames, maintains connections, and makes calls for clients.
 //!
-//! The real gatewayd is not simulated. What invariants need of it is in the code of the simulated clients: sessions with numbered requests (ONCE-1), retries,
-//! and the difference between a command that was refused and one whose outcome is unknown.
+//! The real gatewayd is not simulated. The simulated clients implement the parts that the invariants depend on:
+//! sessions with numbered requests (ONCE-1), retries, and the distinction between a rejected command and one with an
+//! unknown outcome.
 
 use crate::bft::Watch;
 use crate::cluster::Cluster;
@@ -27,11 +28,11 @@ use std::pin::pin;
 use std::rc::Rc;
 use std::time::Duration;
 
-/// First and longest pause before a connection is tried again, in nanoseconds; the same as in gatewayd.
+/// The initial and maximum reconnection backoff, in nanoseconds, as in gatewayd.
 const BACKOFF_NS: (u64, u64) = (5_000_000, 200_000_000);
-/// Timeout of an attempt to connect, in nanoseconds.
+/// The connect timeout, in nanoseconds.
 const CONNECT_NS: u64 = 1_000_000_000;
-/// The main loop turns at least so often.
+/// The maximum interval between iterations of the main loop.
 const TICK: Duration = Duration::from_millis(500);
 
 /// The state of a node's gatewayd.
@@ -40,7 +41,7 @@ pub struct Gateway {
     start: Option<RandomId>,
     me: Option<NodeIdentity>,
     targets: Vec<Target>,
-    /// Counts the `Targets` of consensusd: a new one ends earlier attempts to connect.
+    /// Incremented for each `Targets` message from consensusd, which cancels earlier connection attempts.
     dialling: u64,
     to_client: VecDeque<ToConsensus>,
     to_peer: VecDeque<PeerIn>,
@@ -48,16 +49,16 @@ pub struct Gateway {
     calls: BTreeMap<u64, oneshot::Sender<FromConsensus>>,
     next_call: u64,
     found: Found,
-    /// The state of each connection, as reported to consensusd; `None`: it is up.
+    /// The state of each connection as reported to consensusd, where `None` means that it is up.
     reported: BTreeMap<ConnectionKey, Option<DownReason>>,
     /// The last view that consensusd has sent.
     pub view: Option<ClusterView>,
-    /// The last views of the chains.
+    /// The latest view of each chain.
     pub chains: Vec<ChainView>,
 }
 
 impl Gateway {
-    /// The node's id; `None`: it belongs to no cluster, or does not run.
+    /// Returns the node's id, or `None` if the node is not in a cluster or is not running.
     pub fn id(&self) -> Option<NodeId> {
         self.me.as_ref()?.id
     }
@@ -103,7 +104,7 @@ fn flush<T: Serialize>(sender: &mut Sender, queue: &mut VecDeque<T>) -> Result<b
     }
 }
 
-/// One run of gatewayd, which lasts until it is killed.
+/// Runs gatewayd until it is killed.
 pub async fn run(cluster: Rc<Cluster>, number: usize) {
     let mut inheritance = cluster.attach(number, Role::Gateway);
     let mut lane = |lane| (inheritance.sender(Role::Consensus, lane), inheritance.receiver(Role::Consensus, lane));
@@ -162,7 +163,7 @@ fn take(cluster: &Rc<Cluster>, number: usize, message: FromConsensus) {
     let gateway = &mut *cluster.nodes[number].gateway.borrow_mut();
     let call = match &message {
         FromConsensus::Hello { .. } => {
-            // A restarted consensusd knows neither the connections nor the calls to its previous run.
+            // A restarted consensusd has lost the connection states and the calls that were in flight.
             gateway.calls.clear();
             gateway.found.forget_sent();
             let reported = std::mem::take(&mut gateway.reported);
@@ -192,7 +193,7 @@ fn take(cluster: &Rc<Cluster>, number: usize, message: FromConsensus) {
             gateway.me = Some((**me).clone());
             gateway.targets.clone_from(targets);
             if redial {
-                // A changed identity needs new connections, whose hellos present it.
+                // Reconnect after an identity change, so that peers receive the new identity in a hello.
                 let own = |key: &ConnectionKey| key.from == number;
                 for key in cluster.network.borrow().connections(own) {
                     cluster.world.after(0, {
@@ -255,7 +256,7 @@ fn take(cluster: &Rc<Cluster>, number: usize, message: FromConsensus) {
     }
 }
 
-/// The hello of a node to another one. If either is to behave as release 0.1, both present themselves as such.
+/// Returns the hello that node `of` sends to node `to`. If either emulates release 0.1, both announce that version.
 fn hello(cluster: &Cluster, of: usize, to: usize) -> Option<Box<PeerHello>> {
     let mut hello = cluster.nodes[of].gateway.try_borrow().ok()?.hello()?;
     if [of, to].iter().any(|node| cluster.nodes[*node].old.get()) {
@@ -264,7 +265,7 @@ fn hello(cluster: &Cluster, of: usize, to: usize) -> Option<Box<PeerHello>> {
     Some(hello)
 }
 
-/// Tries to make a connection, again and again until it is up.
+/// Dials a peer, retrying until the connection is up.
 fn dial(cluster: &Rc<Cluster>, key: ConnectionKey, dialling: u64, backoff: u64) {
     let node = &cluster.nodes[key.from];
     if node.gateway.borrow().dialling != dialling || node.daemon(Role::Gateway).is_none() {
@@ -276,7 +277,7 @@ fn dial(cluster: &Rc<Cluster>, key: ConnectionKey, dialling: u64, backoff: u64) 
     let target = &cluster.nodes[key.to];
     let addr = target.addr();
     if !node.gateway.borrow().is_target(&addr) {
-        // It runs elsewhere now.
+        // The target has moved to another address.
         return;
     }
     let can_connect = cluster.network.borrow().can_connect(key.from, key.to);
@@ -291,7 +292,7 @@ fn dial(cluster: &Rc<Cluster>, key: ConnectionKey, dialling: u64, backoff: u64) 
             again(backoff, grown);
         }
         Some(why) => {
-            // This shows only by the timeout.
+            // This failure is detected only when the attempt times out.
             let cluster = cluster.clone();
             cluster.world.clone().after(CONNECT_NS, move || {
                 let node = &cluster.nodes[key.from];
@@ -316,14 +317,14 @@ fn dial(cluster: &Rc<Cluster>, key: ConnectionKey, dialling: u64, backoff: u64) 
                     cluster.world.ring_bell(key.from, Waiter::Gateway);
                     cluster.world.note(|| format!("{key} up"));
                 }
-                // The other gatewayd accepts it later.
+                // The peer's gatewayd is not ready to accept the connection yet.
                 _ => again(20_000_000, backoff),
             }
         }
     }
 }
 
-/// Reports that a connection is down, if that or the reason is new.
+/// Reports that a connection is down, unless that was already reported with the same reason.
 fn report_down(cluster: &Cluster, key: ConnectionKey, why: DownReason) {
     let gateway = &mut *cluster.nodes[key.from].gateway.borrow_mut();
     if gateway.reported.insert(key, Some(why)) != Some(Some(why)) {
@@ -334,7 +335,7 @@ fn report_down(cluster: &Cluster, key: ConnectionKey, why: DownReason) {
     }
 }
 
-/// Nobody answers any more at a node's address, since it is about to move.
+/// Closes the connections to a node that is about to move, and reports its old address as refusing connections.
 pub fn leave_address(cluster: &Cluster, number: usize) {
     for from in (0..cluster.nodes.len()).filter(|from| *from != number) {
         for bulk in [false, true] {
@@ -367,7 +368,7 @@ pub fn connection_broke(cluster: &Rc<Cluster>, key: ConnectionKey) {
     });
 }
 
-/// Sends a frame of consensusd, or reports to it that the frame is not sent.
+/// Sends a frame for consensusd, or notifies consensusd that the frame was not sent.
 fn send_or_report(cluster: &Rc<Cluster>, from: usize, addr: String, bulk: bool, frame: Bytes) {
     let key = cluster.node_at(&addr).map(|to| ConnectionKey { from, to, bulk });
     let sent = key.is_some_and(|key| send_frame(cluster, key, frame));
@@ -377,7 +378,7 @@ fn send_or_report(cluster: &Rc<Cluster>, from: usize, addr: String, bulk: bool, 
     }
 }
 
-/// Sends a frame over a connection. `false`: there is none, or it holds back too many frames.
+/// Sends a frame over a connection. Returns `false` if the connection is down or its queue is full.
 pub fn send_frame(cluster: &Rc<Cluster>, key: ConnectionKey, frame: Bytes) -> bool {
     let now = cluster.world.now_ns();
     let sent = cluster.network.borrow_mut().send(key, frame, now);
@@ -400,13 +401,13 @@ fn arrive(cluster: &Rc<Cluster>, key: ConnectionKey, connection: u64, number: u6
     }
 }
 
-/// Whether a frame tells which of a node's files is damaged. The path differs from run to run.
+/// Returns whether a frame contains the path of a damaged file. Such a path differs between runs.
 fn names_file(sender: &Node, frame: &[u8]) -> bool {
     let mark = crate::run::DIR_PREFIX.as_bytes();
     !sender.tampered.borrow().edited.is_empty() && frame.windows(mark.len()).any(|it| it == mark)
 }
 
-/// Gives a frame that has arrived to the receiving gatewayd.
+/// Delivers a frame to the receiving gatewayd.
 pub fn deliver(cluster: &Cluster, key: ConnectionKey, from: Box<PeerHello>, frame: Bytes) {
     let target = &cluster.nodes[key.to];
     if target.daemon(Role::Gateway).is_some() {
@@ -423,7 +424,8 @@ pub fn deliver(cluster: &Cluster, key: ConnectionKey, from: Box<PeerHello>, fram
     }
 }
 
-/// Calls a node's consensusd. The reply never comes if gatewayd or consensusd dies. `None`: gatewayd does not run.
+/// Calls a node's consensusd. The reply never arrives if gatewayd or consensusd dies. Returns `None` if gatewayd is not
+/// running.
 pub fn call(
     cluster: &Cluster,
     node: usize,

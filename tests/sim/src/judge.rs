@@ -1,16 +1,16 @@
-//! Judges the clients' history by the same checkers as the histories of real clusters.
+//! Checks the client history with the same checkers that are used for real clusters.
 
 use crate::cluster::Cluster;
 use mareedb_history::check::{Options, Within, all, bank, committed, counter, late, revisions};
 use mareedb_history::{History, Operation};
 
-/// Bound on the search for an order of one key's operations, beyond which the key is undecided. It is seldom reached, since clients write a different value
-/// each time.
+/// The limit of the linearization search for one key, beyond which the key is undecided. It is rarely reached, because
+/// clients write unique values.
 const POSITIONS_MAX: usize = 3_000_000;
-/// Operations that are shown with a violation.
+/// Maximum number of operations printed with a violation.
 const SHOWN: usize = 6;
 
-/// Judges the whole history. Returns the undecided objects, with the reasons.
+/// Checks the whole history. Returns the undecided objects, each with a reason.
 pub fn judge(cluster: &Cluster) -> Vec<String> {
     let operations = cluster.history.borrow().clone();
     let history = match History::new(operations) {
@@ -47,7 +47,7 @@ pub fn judge(cluster: &Cluster) -> Vec<String> {
     undecided
 }
 
-/// The id of the invariant that a checker has found violated.
+/// Maps a checker and anomaly to the id of the violated invariant.
 fn id(checker: &str, anomaly: &str) -> &'static str {
     match checker {
         _ if anomaly == "written twice" => "ONCE-1",

@@ -1,9 +1,11 @@
-//! `cargo sim`: clusters of real consensus hosts, logs and state machines in one thread, with virtual time, a simulated network and disk, and faults by a
-//! seed (docs/simulation.md). It prints a summary, and how to repeat a failure.
+//! `cargo sim` runs clusters of real consensus hosts, logs and state machines on one thread, with virtual time, a
+//! simulated network and disk, and seeded faults (docs/simulation.md). It prints a summary, and a command to reproduce
+//! each failure.
 //!
-//! Invariant: a run follows from its seed and the code alone. Not simulated: gatewayd, the supervisor, the kernel, and the speed of real machines.
+//! A run depends only on its seed and the code. The simulation does not cover gatewayd, the supervisor, the kernel, or
+//! the speed of real machines.
 
-#![expect(clippy::print_stdout, reason = "it is a command")]
+#![expect(clippy::print_stdout, reason = "this is a command-line tool")]
 
 mod bft;
 mod chains;
@@ -50,45 +52,46 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-/// Deterministic simulation of clusters. The same seed gives the same run.
+/// Run a deterministic cluster simulation. The same seed always produces the same run.
 #[derive(Parser)]
 #[command(name = "cargo sim")]
 struct Arguments {
-    /// Seeds to run: `A..B`, without B, or one seed. The default is 0..100. With --planted it is the first 500 seeds
-    /// that are likely to show the fault.
+    /// Seeds to run: one seed, or a range `A..B` that excludes B. The default is 0..100 or, with --planted, the first
+    /// 500 seeds that are likely to detect the fault.
     #[arg(long, value_parser = seeds)]
     seeds: Option<Range<u64>>,
-    /// Runs clusters of seven nodes in BFT mode, with liars. A failpoint of that mode implies it.
+    /// Run seven-node clusters in BFT mode, with Byzantine nodes. Implied by a BFT failpoint.
     #[arg(long)]
     bft: bool,
-    /// Splits and moves partitions, too. A failpoint of theirs implies it.
+    /// Also split and move partitions. Implied by a partition failpoint.
     #[arg(long, conflicts_with = "bft")]
     partitions: bool,
     /// Number of seeds that run concurrently. The default is the number of processors.
     #[arg(long)]
     jobs: Option<NonZeroUsize>,
-    /// Prints each seed's digest.
+    /// Print each seed's digest.
     #[arg(long)]
     digest: bool,
-    /// Prints events as they come, and the daemons' logs; for one seed.
+    /// Print events and daemon logs as they occur. Use this with a single seed.
     #[arg(long)]
     verbose: bool,
-    /// Goes on after a failure.
+    /// Continue after a failure.
     #[arg(long)]
     keep_going: bool,
-    /// Plants a fault, and succeeds when a seed detects it. Several faults (A,B or all) are tried one after the other.
+    /// Plant a fault, and succeed if a seed detects it. Several faults (A,B or all) are tried in turn.
     #[arg(long, value_parser = faults)]
     planted: Option<Planted>,
-    /// Tries each planted fault's recorded seed first. If that does not detect it, records the seed that the search finds.
+    /// Try each planted fault's recorded seed first. If it does not detect the fault, search for a new seed and record
+    /// it.
     #[arg(long, requires = "planted")]
     record: bool,
-    /// Events that a failure shows.
+    /// Number of events to print for a failure.
     #[arg(long, default_value_t = 40)]
     tail: usize,
-    /// Folder for the trees of the state machines. The default is in memory, if there is a file system for that.
+    /// Directory for the state machines' trees. The default is /dev/shm if it exists, or else the temporary directory.
     #[arg(long)]
     dir: Option<PathBuf>,
-    /// Ends after so many seconds, also if not all seeds were run.
+    /// Stop after this many seconds, even if seeds remain.
     #[arg(long)]
     limit_s: Option<u64>,
 }
@@ -151,7 +154,8 @@ struct Shared {
     summary: Mutex<Summary>,
 }
 
-/// Runs the seeds whose plan is `wanted`, on as many threads as the arguments say. `each` gets every report, and returns whether to go on.
+/// Runs the seeds whose plan satisfies `wanted`, on `--jobs` threads. `on_report` receives every report and returns
+/// whether to continue.
 fn run_all(
     arguments: &Arguments,
     seeds: Range<u64>,
@@ -180,7 +184,7 @@ fn run_all(
                         continue;
                     }
                     let report = run(seed, &options);
-                    let mut summary = shared.summary.lock().expect("no poison");
+                    let mut summary = shared.summary.lock().expect("lock poisoned");
                     if options.cancelled.load(Ordering::Relaxed) {
                         return;
                     }
@@ -188,7 +192,8 @@ fn run_all(
                     let over = limit.is_some_and(|limit| summary.elapsed() > limit);
                     if !each(&report, &mut summary) || over {
                         shared.stop.store(true, Ordering::Relaxed);
-                        // With a planted fault a cluster may be busy for minutes, and nobody needs that run any more.
+                        // Cancel the other runs. They are no longer needed, and a planted fault can keep a cluster busy
+                        // for minutes.
                         let cancel = planted.is_some();
                         options.cancelled.store(cancel, Ordering::Relaxed);
                     }
@@ -196,7 +201,7 @@ fn run_all(
             });
         }
     });
-    shared.summary.into_inner().expect("no poison")
+    shared.summary.into_inner().expect("lock poisoned")
 }
 
 fn simulate(arguments: &Arguments) -> ExitCode {
@@ -220,26 +225,26 @@ fn simulate(arguments: &Arguments) -> ExitCode {
     if failed.load(Ordering::Relaxed) { ExitCode::FAILURE } else { ExitCode::SUCCESS }
 }
 
-/// Why a run has failed: an invariant was violated, or an object is undecided. `None`: it has not.
+/// Describes why a run failed, or returns `None` if it passed. A run fails if an invariant is violated or an object is
+/// undecided.
 fn unsuccessful(report: &Report, tail: usize, options: &str) -> Option<String> {
     if report.violation.is_some() {
         return Some(failure(report, tail, options));
     }
     let seed = report.seed;
     let open = report.undecided.join("\n  ");
-    let text = format!("seed {seed} is undecided:\n  {open}\n  again: cargo sim --seeds {seed}{options}\n");
+    let text = format!("seed {seed} is undecided:\n  {open}\n  to reproduce: cargo sim --seeds {seed}{options}\n");
     (!report.undecided.is_empty()).then_some(text)
 }
 
-/// Describes a violation, and how to repeat it.
+/// Describes a violation and how to reproduce it.
 fn failure(report: &Report, tail: usize, options: &str) -> String {
     let lines: Vec<&str> = report.tail.lines().collect();
     let shown = &lines[lines.len().saturating_sub(tail)..];
     let what =
         report.violation.as_ref().map_or_else(String::new, |violation| format!("{}: {}", violation.id, violation.what));
     format!(
-        "seed {} fails: {what}\n  digest {:016x}; the last events, by seconds of virtual time:\n{}\n  again: cargo sim --seeds \
-         {}{options} --verbose\n",
+        "seed {} fails: {what}\n  digest {:016x}; last events (virtual time in seconds):\n{}\n  to reproduce: cargo sim --seeds {}{options} --verbose\n",
         report.seed,
         report.digest,
         shown.join("\n"),
@@ -256,7 +261,7 @@ mod tests {
         let clean = Report::default();
         assert_eq!(unsuccessful(&clean, 10, ""), None);
         let open = Report { seed: 7, undecided: vec!["register k1: no order was found".into()], ..clean };
-        let text = unsuccessful(&open, 10, "").expect("a failure");
+        let text = unsuccessful(&open, 10, "").expect("an undecided run should fail");
         assert!(text.contains("seed 7 is undecided") && text.contains("register k1"));
     }
 }

@@ -1,6 +1,6 @@
-//! The nemesis: makes faults, which may overlap, by the seed.
+//! The nemesis injects seeded random faults, which may overlap.
 //!
-//! Less than half of the nodes lose their disk for good; all other faults end.
+//! Fewer than half of the nodes lose their disk permanently. All other faults are temporary.
 
 use crate::cluster::Cluster;
 use crate::network::ConnectionKey;
@@ -17,7 +17,7 @@ use std::time::Duration;
 
 const MS: u64 = 1_000_000;
 
-/// Makes faults for the time that the plan gives.
+/// Injects faults for the duration given by the plan.
 pub async fn run(cluster: Rc<Cluster>, clients: Rc<client::Clients>, seed: u64) {
     let mut nemesis = Nemesis { rng: Random::of(seed, 5), cluster, clients };
     if nemesis.cluster.plan.calm {
@@ -42,7 +42,7 @@ struct Nemesis {
     rng: Random,
 }
 
-/// Counts a fault once, however many parts of it take place.
+/// Counts a fault once, even if several of its parts take effect.
 #[derive(Clone)]
 struct FaultCount {
     cluster: Rc<Cluster>,
@@ -66,7 +66,7 @@ impl Nemesis {
         self.rng.index(self.cluster.nodes.len())
     }
 
-    /// The leader, or any node if there is none.
+    /// Returns the leader, or a random node if there is none.
     fn leader(&mut self) -> usize {
         let leader = leader(&self.cluster).filter(|_| self.cluster.plan.bft.is_none());
         leader.unwrap_or_else(|| self.any())
@@ -77,7 +77,7 @@ impl Nemesis {
         (node + 1 + self.rng.index(count - 1)) % count
     }
 
-    /// The node of the next fault: in half of the cases the leader.
+    /// Picks the target of the next fault: the leader half of the time, and otherwise a random node.
     fn victim(&mut self) -> usize {
         if self.rng.chance(500) { self.leader() } else { self.any() }
     }
@@ -92,7 +92,7 @@ impl Nemesis {
         self.cluster.world.after(ns, move || act(&cluster));
     }
 
-    /// Makes a fault, which is counted once, if a part of it takes place.
+    /// Injects a fault, and counts it once if any part of it takes effect.
     fn strike(&mut self, kind: Kind) {
         let is_lasting = matches!(kind, Kind::Clock | Kind::DiskFailure | Kind::BitRot | Kind::OldDisk);
         let node = match &self.cluster.plan.bft {
@@ -140,7 +140,7 @@ impl Nemesis {
                     count.part(self.kill(other, Role::Consensus));
                 }
             }
-            // Counted when the election takes place.
+            // This fault is counted when the election happens.
             Kind::AfterElection => self.cluster.kill_after_election.set(true),
             Kind::StorageAtStart => {
                 self.cluster.kill_storage_at_start.set(Some(node));
@@ -202,7 +202,7 @@ impl Nemesis {
         }
     }
 
-    /// Makes a fault of a disk. `false`: it did not take place.
+    /// Injects a disk fault. Returns `false` if it had no effect.
     fn disk_fault(&mut self, kind: Kind, number: usize) -> bool {
         let cluster = self.cluster.clone();
         let node = &cluster.nodes[number];
@@ -231,7 +231,7 @@ impl Nemesis {
         }
     }
 
-    /// A node hands leadership over if it leads and there is a candidate.
+    /// Requests a leadership transfer, which succeeds if the node is the leader and has a candidate.
     fn transfer(&mut self, node: usize, count: FaultCount) {
         let call = gateway::call(&self.cluster, node, |call| ToConsensus::Admin {
             call,
@@ -245,7 +245,7 @@ impl Nemesis {
         }
     }
 
-    /// Kills a daemon, which its supervisor restarts. `false`: it did not run.
+    /// Kills a daemon, which its supervisor restarts. Returns `false` if it was not running.
     fn kill(&mut self, node: usize, role: Role) -> bool {
         self.cluster.world.note(|| format!("{role} of node{} is killed", node + 1));
         self.cluster.kill_and_restart(node, role)
@@ -273,7 +273,7 @@ impl Nemesis {
         }
     }
 
-    /// Cuts directions of the network for a while. `false`: all of them were cut already.
+    /// Temporarily cuts the network in some directions. Returns `false` if all of them were already cut.
     fn cut_network(&mut self, kind: Kind, node: usize) -> bool {
         let count = self.cluster.nodes.len();
         let mut directions = Vec::new();
@@ -310,8 +310,8 @@ impl Nemesis {
         cuts
     }
 
-    /// Cuts the leader off during a write. Responses to it get through, of one node after the other, when another node may lead already.
-    /// Meanwhile a client reads at the old leader what was written.
+    /// Isolates the leader during a write, then delivers the delayed responses node by node, when another node may
+    /// already be the leader. Meanwhile, a client reads the written key from the old leader.
     fn delay_responses(&mut self) -> bool {
         let (cluster, clients) = (self.cluster.clone(), self.clients.clone());
         let count = cluster.nodes.len();
@@ -328,11 +328,12 @@ impl Nemesis {
         let seed = self.rng.draw();
         let body = client::write_twice(cluster.clone(), clients.clone(), seed, leader);
         cluster.world.spawn(None, body);
-        // The others still get the entry, but nothing after it.
+        // The followers still receive the entry, but nothing after it.
         let (cutter, cut) = (cluster.clone(), there.clone());
         let cut_ns = self.rng.within(20..100) * MS;
         cluster.world.after(cut_ns, move || cutter.cut(cut));
-        // After a lease and an election, but before the streams of appends end, which they do soon when a node is silent.
+        // Deliver the responses after a lease and an election timeout, but before the append streams close, which
+        // happens soon after a node stops responding.
         let (_, shortest_ms, lease_ms) = cluster.plan.timing_ms;
         let soonest_ms = lease_ms + shortest_ms;
         let latest_ms = (4 * shortest_ms).max(soonest_ms + 1);
@@ -390,7 +391,7 @@ impl Nemesis {
         }
     }
 
-    /// Whether the cluster would survive the loss of this node's disk.
+    /// Returns whether the cluster would survive the loss of this node's disk.
     fn may_lose(&self, node: usize) -> bool {
         let doubtful = |node: &crate::node::Node| node.lost.get() || node.broken.get() || node.rotten.get();
         let lost = self.cluster.nodes.iter().filter(|node| doubtful(node)).count();
@@ -400,7 +401,8 @@ impl Nemesis {
     }
 }
 
-/// The node that most views name as leader of the data group. In BFT mode: an honest one that serves.
+/// Returns the node that most views list as the leader of the first data group. In BFT mode, returns an honest node
+/// that is ready.
 pub fn leader(cluster: &Cluster) -> Option<usize> {
     if cluster.plan.bft.is_some() {
         let is_ready =
@@ -422,7 +424,7 @@ pub fn leader(cluster: &Cluster) -> Option<usize> {
     named.iter().position(|votes| *votes == most)
 }
 
-/// Kills most nodes at once, before much of an election or a split is durable.
+/// Kills most nodes almost simultaneously, before much of an election or a split is durable.
 pub fn kill_most(cluster: &Rc<Cluster>, rng: &mut Random) {
     cluster.world.note(|| "most nodes are killed".into());
     let count = FaultCount::new(cluster);
@@ -437,11 +439,11 @@ pub fn kill_most(cluster: &Rc<Cluster>, rng: &mut Random) {
     }
 }
 
-/// Ends all faults, and starts all nodes that are not lost for good.
+/// Heals all faults, and starts all nodes that are not permanently lost.
 pub fn heal(cluster: &Rc<Cluster>) {
     cluster.kill_after_election.set(false);
     cluster.kill_storage_at_start.set(None);
-    cluster.world.note(|| "all is healed".into());
+    cluster.world.note(|| "all faults are healed".into());
     let held = cluster.network.borrow_mut().heal_all();
     cluster.send_held(held);
     for node in &cluster.nodes {
@@ -453,12 +455,12 @@ pub fn heal(cluster: &Rc<Cluster>) {
         node.stalled_until.set(0);
         node.set_full(false);
         if node.copy_of.get().is_some() {
-            // Somebody has noticed it.
+            // Assume that an operator has noticed the clone and stops it.
             cluster.kill_node(node.number, false);
             continue;
         }
         if node.broken.get() && !node.lost.get() {
-            // Its storaged ends with the next write, and the node is lost then.
+            // storaged exits on its next write, and the node is then lost.
             continue;
         }
         cluster.power_on(node.number);
@@ -469,7 +471,7 @@ pub fn heal(cluster: &Rc<Cluster>) {
     }
 }
 
-/// Ends the maintenance of a node.
+/// Takes a node out of the drained state, retrying until it responds.
 async fn undrain(cluster: &Cluster, node: usize) {
     loop {
         let reply = gateway::call(cluster, node, |call| ToConsensus::Admin {
@@ -492,12 +494,12 @@ mod tests {
     use crate::plan::Plan;
     use mareedb_ipc::world;
 
-    /// The number of counted faults in a cluster whose nodes were never started.
+    /// Injects faults into a cluster whose nodes were never started, and returns how many were counted.
     fn counted(kinds: &[Kind]) -> u64 {
         let plan = Plan::of(1);
         let world = Executor::new(1, plan.nodes);
         let _entered = world::enter(world.clone());
-        let dir = tempfile::tempdir().expect("a directory");
+        let dir = tempfile::tempdir().expect("failed to create a temporary directory");
         let mut nemesis = Nemesis {
             cluster: Cluster::new(1, plan, world, dir.path()),
             clients: Rc::default(),

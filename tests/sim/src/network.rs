@@ -1,7 +1,8 @@
-//! The simulated network: a connection for each pair of nodes, direction and lane. Frames keep their order within a connection only.
+//! The simulated network, with one connection per pair of nodes, direction and channel. Frames are ordered only within
+//! a connection.
 //!
-//! Like a real connection, one in a cut direction holds back its frames, delivers them when the direction passes again, and loses them when one end
-//! gives the connection up. A closed direction keeps its connections, and gets no new ones.
+//! Like a real connection, one in a cut direction queues its frames. It delivers them when the cut heals, and loses
+//! them if either end times out first. A closed direction keeps its existing connections but accepts no new ones.
 
 use bytes::Bytes;
 use mareedb_history::Random;
@@ -10,19 +11,19 @@ use mareedb_ipc::wire::peer::DownReason;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
-/// An end gives a silent connection up after so long, in nanoseconds; the same as in gatewayd.
+/// The timeout after which an unresponsive connection is closed, in nanoseconds, as in gatewayd.
 const GIVE_UP_NS: u64 = 1_500_000_000;
-/// Frames that a connection holds back; further ones are dropped.
+/// Maximum number of frames that a connection queues. Further frames are dropped.
 const HELD_MAX: usize = 4096;
 
 /// Identifies a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct ConnectionKey {
-    /// The node that dialled, and sends.
+    /// The node that dialled the connection and sends on it.
     pub from: usize,
     /// The node that was dialled.
     pub to: usize,
-    /// Whether it carries the bulk lane.
+    /// Whether the connection carries the bulk channel.
     pub bulk: bool,
 }
 
@@ -33,51 +34,52 @@ impl fmt::Display for ConnectionKey {
     }
 }
 
-/// A connection that is up.
+/// An established connection.
 #[derive(Debug)]
 pub struct Connection {
-    /// Its number: a later connection with the same key has another one.
+    /// A unique number that distinguishes this connection from later ones with the same key.
     pub number: u64,
-    /// When the last frame has left the sender.
+    /// The time at which the last frame leaves the sender.
     left_ns: u64,
     last_ns: u64,
     sent: u64,
-    /// Frames that a cut holds back, by number.
+    /// The frames queued during a cut, by sequence number.
     held: BTreeMap<u64, Bytes>,
     /// The hello of the node that dialled.
     pub hello: Box<PeerHello>,
 }
 
-/// The fate of a frame.
+/// The result of sending a frame.
 #[derive(Debug)]
 pub enum Sent {
-    /// It is lost: there is no connection, or it holds back too many frames.
+    /// The frame is lost, because the connection is down or its queue is full.
     Dropped,
-    /// It waits until the direction passes again.
+    /// The frame is queued until the cut heals.
     Held,
-    /// It arrives at this time, with the numbers of its connection and its own.
+    /// The frame is in flight. The fields are the arrival time, the connection number, the sequence number and the
+    /// frame.
     Arrives(u64, u64, u64, Bytes),
 }
 
-/// The state of the network. A direction is a pair of nodes, sender and receiver.
+/// The state of the network. A direction is a (sender, receiver) pair of nodes.
 pub struct Network {
     rng: Random,
-    /// Directions in which nothing passes.
+    /// The directions in which all traffic is blocked.
     cut: BTreeSet<(usize, usize)>,
-    /// Directions in which no connection can be made.
+    /// The directions in which new connections are blocked.
     closed: BTreeSet<(usize, usize)>,
     connections: BTreeMap<ConnectionKey, Connection>,
     numbers: u64,
     /// Mean delay of a frame, in nanoseconds.
     pub delay_ns: u64,
-    /// How long a connection takes for a byte, in nanoseconds.
+    /// The transmission time per byte, in nanoseconds.
     byte_ns: u64,
     /// Additional delay of slow directions.
     slow: BTreeMap<(usize, usize), u64>,
 }
 
 impl Network {
-    /// A network without faults.
+    /// Creates a network without faults.
     pub fn new(seed: u64, delay_ns: u64, byte_ns: u64) -> Network {
         Network {
             rng: Random::of(seed, 3),
@@ -91,33 +93,33 @@ impl Network {
         }
     }
 
-    /// Whether frames pass in this direction.
+    /// Returns whether frames are delivered in this direction.
     pub fn passes(&self, from: usize, to: usize) -> bool {
         !self.cut.contains(&(from, to))
     }
 
-    /// Whether frames pass in both directions.
+    /// Returns whether frames are delivered in both directions.
     pub fn passes_both(&self, a: usize, b: usize) -> bool {
         self.passes(a, b) && self.passes(b, a)
     }
 
-    /// Whether a node can be dialled: a connection needs both directions.
+    /// Returns whether `from` can connect to `to`, which requires both directions to work.
     pub fn can_connect(&self, from: usize, to: usize) -> bool {
         self.passes_both(from, to) && !self.closed.contains(&(from, to))
     }
 
-    /// Lets a node get no new connections, as behind a firewall; it can dial others.
+    /// Blocks new connections to a node, as a firewall would. The node can still dial others.
     pub fn close_to(&mut self, node: usize, nodes: usize) {
         let others = (0..nodes).filter(|other| *other != node);
         self.closed.extend(others.map(|other| (other, node)));
     }
 
-    /// Lets a node get new connections again.
+    /// Allows new connections to a node again.
     pub fn open_to(&mut self, node: usize) {
         self.closed.retain(|(_, to)| *to != node);
     }
 
-    /// Cuts these directions. Returns the connections that need one, their numbers, and after how many nanoseconds they are given up.
+    /// Cuts these directions. Returns the key, number and timeout in nanoseconds of each affected connection.
     pub fn cut(&mut self, directions: impl IntoIterator<Item = (usize, usize)>) -> Vec<(ConnectionKey, u64, u64)> {
         let directions: BTreeSet<(usize, usize)> = directions.into_iter().collect();
         self.cut.extend(&directions);
@@ -135,7 +137,7 @@ impl Network {
         limits
     }
 
-    /// Ends the cuts of these directions. Returns the frames that were held back.
+    /// Restores these directions. Returns the queued frames.
     pub fn heal(&mut self, directions: impl IntoIterator<Item = (usize, usize)>) -> Vec<(ConnectionKey, Bytes)> {
         for direction in directions {
             self.cut.remove(&direction);
@@ -150,7 +152,7 @@ impl Network {
         free
     }
 
-    /// Ends all faults. Returns the frames that were held back.
+    /// Heals all network faults. Returns the queued frames.
     pub fn heal_all(&mut self) -> Vec<(ConnectionKey, Bytes)> {
         self.slow.clear();
         self.closed.clear();
@@ -185,7 +187,8 @@ impl Network {
         Sent::Arrives(connection.last_ns, connection.number, number, frame)
     }
 
-    /// Lets a frame arrive. Returns it with its sender's hello; `None`: the direction is cut, or the connection has broken.
+    /// Handles the arrival of a frame. Returns the sender's hello and the frame, or `None` if the direction is cut or
+    /// the connection has broken.
     pub fn arrive(
         &mut self,
         key: ConnectionKey,
@@ -203,21 +206,21 @@ impl Network {
         Some((open.hello.clone(), frame))
     }
 
-    /// Lets the first frame through that a cut holds back.
+    /// Releases the first frame that was queued during a cut.
     pub fn let_through(&mut self, key: ConnectionKey) -> Option<(Box<PeerHello>, Bytes)> {
         let open = self.connections.get_mut(&key)?;
         let (_, frame) = open.held.pop_first()?;
         Some((open.hello.clone(), frame))
     }
 
-    /// Draws the delay of a frame, in nanoseconds.
+    /// Samples the delay of a frame, in nanoseconds.
     pub fn delay(&mut self, from: usize, to: usize) -> u64 {
         let slow = self.slow.get(&(from, to)).copied().unwrap_or(0);
         let slow = if slow == 0 { 0 } else { self.rng.around(slow) };
         20_000 + self.rng.around(self.delay_ns) + slow
     }
 
-    /// Makes a connection. `hello`: that of the node that dials.
+    /// Establishes a connection, given the hello of the dialling node.
     pub fn connect(&mut self, key: ConnectionKey, hello: Box<PeerHello>) {
         self.numbers += 1;
         let connection =
@@ -225,23 +228,23 @@ impl Network {
         self.connections.insert(key, connection);
     }
 
-    /// The connection with this key, if it is up.
+    /// Returns the connection with this key, if it is up.
     pub fn connection(&mut self, key: ConnectionKey) -> Option<&mut Connection> {
         self.connections.get_mut(&key)
     }
 
-    /// Ends a connection, with the loss of all frames in it. `false`: there is none.
+    /// Closes a connection and drops its frames. Returns `false` if it did not exist.
     pub fn disconnect(&mut self, key: ConnectionKey) -> bool {
         self.connections.remove(&key).is_some()
     }
 
-    /// The connections that are up and for which `which` holds.
+    /// Returns the established connections that satisfy `predicate`.
     pub fn connections(&self, which: impl Fn(&ConnectionKey) -> bool) -> Vec<ConnectionKey> {
         self.connections.keys().filter(|key| which(key)).copied().collect()
     }
 }
 
-/// Why a node cannot be connected with; `None`: it can.
+/// Returns the reason why a connection attempt fails, or `None` if it can succeed.
 pub fn down_reason(node_up: bool, machine_up: bool, can_connect: bool) -> Option<DownReason> {
     if !can_connect || !machine_up {
         Some(DownReason::Unreachable)

@@ -1,4 +1,4 @@
-//! A simulated node: its rings and status boards, its disk, and its daemons.
+//! A simulated node, with its rings, status pages, disk and daemons.
 
 use crate::disk::LogDisk;
 use crate::executor::Process;
@@ -17,58 +17,59 @@ use std::rc::Rc;
 
 /// The state of a node.
 pub struct Node {
-    /// From 0; in messages nodes are counted from 1.
+    /// The zero-based index of the node. Messages number nodes from 1.
     pub number: usize,
-    /// Its first configuration; where it runs now: [`Node::config`].
+    /// The initial configuration. [`Node::config`] returns the current one.
     pub first_config: Config,
-    /// Its address, by number.
+    /// The index of the node's current address.
     pub place: Cell<usize>,
-    /// Whether it has ever changed its address: the others' files have it from then on.
+    /// Whether the node has ever changed its address. If so, the other nodes' configuration files list it.
     pub has_moved: Cell<bool>,
-    /// Whether it behaves as release 0.1, see the hellos in [`crate::gateway`].
+    /// Whether the node emulates release 0.1. See the hellos in [`crate::gateway`].
     pub old: Cell<bool>,
     json: String,
     plan: Plan,
-    /// Rings and status boards; `None`: the supervisor is dead.
+    /// The rings and status pages, or `None` while the supervisor is down.
     pub memory: RefCell<Option<NodeInProcess>>,
     /// The disk for the log.
     pub disk: LogDisk,
-    /// The daemons that run.
+    /// The running daemons.
     pub daemons: RefCell<BTreeMap<Role, Process>>,
     runs: RefCell<BTreeMap<Role, u32>>,
     /// The state of gatewayd.
     pub gateway: RefCell<Gateway>,
     /// The shard of the running storaged.
     pub shard: RefCell<Option<Rc<RefCell<SimShard>>>>,
-    /// Whether the machine runs. One that does not run does not even refuse connections.
+    /// Whether the machine is up. Connections to a machine that is down time out instead of being refused.
     pub machine: Cell<bool>,
     /// Whether the node is lost for the rest of the run.
     pub lost: Cell<bool>,
     /// Whether a bit of the disk has flipped.
     pub rotten: Cell<bool>,
-    /// What was done to its trees.
+    /// The tampering that was applied to the node's trees.
     pub tampered: RefCell<Tampered>,
-    /// The member on a copy of whose directory it runs, with a copy of its configuration but for the address.
+    /// The member that this node is a clone of. A clone has that member's data and configuration, except for the
+    /// address.
     pub copy_of: Cell<Option<usize>>,
-    /// Until when the disk stalls, in nanoseconds.
+    /// The time until which the disk stalls, in nanoseconds.
     pub stalled_until: Cell<u64>,
     /// Whether the disk is full.
     pub full: Cell<bool>,
     /// Whether the disk has failed.
     pub broken: Cell<bool>,
-    /// How many runs of storaged in a row have ended soon by themselves.
+    /// Number of consecutive runs of storaged that exited on their own soon after starting.
     pub brief_runs: Cell<u32>,
     /// When the running storaged was started, in nanoseconds.
     pub storage_since: Cell<u64>,
 }
 
 impl Node {
-    /// A node that does not run yet.
+    /// Creates a node without starting it.
     pub fn new(number: usize, seed: u64, plan: &Plan, dir: &Path) -> Node {
         let config = plan.config(number, dir);
         Node {
             number,
-            json: serde_json::to_string(&config).expect("a configuration is JSON"),
+            json: serde_json::to_string(&config).expect("failed to serialize the configuration"),
             first_config: config,
             place: Cell::new(number),
             has_moved: Cell::new(false),
@@ -93,12 +94,12 @@ impl Node {
         }
     }
 
-    /// `ip:port` that peers dial.
+    /// Returns the `ip:port` that peers dial.
     pub fn addr(&self) -> String {
         addr(self.place.get())
     }
 
-    /// Its configuration, which knows the others at these addresses.
+    /// Returns the node's current configuration, with the given peer addresses.
     pub fn config(&self, peers: Vec<String>) -> Config {
         let mut config = self.first_config.clone();
         config.server.advertise_addr = Some(host(self.place.get()));
@@ -108,25 +109,25 @@ impl Node {
         config
     }
 
-    /// Its name by its configuration.
+    /// Returns the node's configured name.
     pub fn name(&self) -> String {
         let number = self.copy_of.get().unwrap_or(self.number);
         format!("node{}", number + 1)
     }
 
-    /// Starts the supervisor, with new rings and status boards.
+    /// Starts the supervisor, with new rings and status pages.
     pub fn power_on(&self) {
         let memory = NodeInProcess::new(self.plan.topology(), &self.json);
         *self.memory.borrow_mut() = Some(memory);
         self.machine.set(true);
     }
 
-    /// Whether the supervisor runs.
+    /// Returns whether the supervisor is running.
     pub fn is_up(&self) -> bool {
         self.memory.borrow().is_some()
     }
 
-    /// Begins the next run of a daemon.
+    /// Registers the next run of a daemon.
     pub fn next_run(&self, role: Role) -> Process {
         let mut runs = self.runs.borrow_mut();
         let run = runs.entry(role).or_default();
@@ -136,7 +137,7 @@ impl Node {
         process
     }
 
-    /// Sets whether the disk is full, so that it takes no more segments.
+    /// Sets whether the disk is full, in which case no new segments can be created.
     pub fn set_full(&self, full: bool) {
         self.full.set(full);
         self.disk.with(|disk| {
@@ -145,12 +146,12 @@ impl Node {
         });
     }
 
-    /// The state machines of the running storaged.
+    /// Returns the store of the running storaged.
     pub fn store(&self) -> Option<Store> {
         Some(self.shard.borrow().as_ref()?.borrow().store().clone())
     }
 
-    /// The process of a daemon; `None`: it does not run.
+    /// Returns the process of a daemon, or `None` if it is not running.
     pub fn daemon(&self, role: Role) -> Option<Process> {
         self.daemons.borrow().get(&role).copied()
     }

@@ -1,8 +1,8 @@
-//! The operator: upgrades, adds, removes, replaces, moves, drains and clones nodes while the nemesis makes its faults. MEM-8: each change may be made by a leader that
-//! is just being replaced.
+//! A simulated operator that upgrades, adds, removes, replaces, moves, drains and clones nodes while the nemesis
+//! injects faults. MEM-8: any change may be made by a leader that is being replaced.
 //!
-//! Some nodes are no members at first. A node that is removed, or whose disk is lost, comes back with an empty one. At most one disk is lost until its
-//! node is replaced, which every cluster has to bear.
+//! Some nodes start as spares. A node that is removed or loses its disk returns with an empty disk. At most one lost
+//! disk awaits replacement at a time, which every cluster must tolerate.
 
 use crate::cluster::Cluster;
 use crate::gateway;
@@ -18,18 +18,18 @@ use std::collections::BTreeSet;
 use std::rc::Rc;
 use std::time::Duration;
 
-/// Time between two actions, on average.
+/// Mean time between actions.
 const GAP_MS: u64 = 4_000;
-/// Time between two restarts after a move, on average.
+/// Mean time between restarts after a node has moved.
 const RESTART_MS: u64 = 300;
-/// How long a member is cut off while a copy of it runs, on average.
+/// Mean time for which a member is isolated while its clone runs.
 const CUT_MS: u64 = 4_000;
-/// How long a request is repeated.
+/// How long a request is retried.
 const PATIENCE_MS: u64 = 8_000;
-/// A cluster keeps so many members, so that it bears the loss of a node.
+/// The minimum number of members, which lets the cluster tolerate the loss of a node.
 const MEMBERS_MIN: usize = 3;
 
-/// Changes the members as long as there are faults.
+/// Changes the membership until the fault phase ends.
 pub async fn run(cluster: Rc<Cluster>, seed: u64) {
     if cluster.plan.spares == 0 {
         return;
@@ -50,27 +50,28 @@ pub async fn run(cluster: Rc<Cluster>, seed: u64) {
     }
 }
 
-/// Somebody who asks the nodes for changes.
+/// A simulated operator that requests cluster changes.
 pub struct Operator {
     cluster: Rc<Cluster>,
     rng: Random,
-    /// Nodes that may still become members, since nobody has said whether they are added. One whose disk was emptied meanwhile would join for ever.
+    /// Nodes that may still become members, because their addition was not confirmed. If such a node were wiped, it
+    /// would never finish joining.
     maybe_added: BTreeSet<usize>,
 }
 
 impl Operator {
-    /// One who has asked for nothing yet.
+    /// Creates an operator with no pending requests.
     pub fn new(cluster: Rc<Cluster>, rng: Random) -> Operator {
         Operator { cluster, rng, maybe_added: BTreeSet::new() }
     }
 
-    /// Waits for so long, on average.
+    /// Sleeps for a random time of around `mean_ms`.
     pub async fn pause(&mut self, mean_ms: u64) {
         let ms = self.rng.around(mean_ms) + 1;
         Timer::after(Duration::from_millis(ms)).await;
     }
 
-    /// Replaces release 0.1 node by node. MEM-6: the level is not raised before all are replaced.
+    /// Performs a rolling upgrade from release 0.1. MEM-6: the format level is not raised until all nodes are upgraded.
     async fn upgrade(&mut self) {
         let cluster = self.cluster.clone();
         let old: Vec<&Node> = cluster.nodes.iter().filter(|node| node.old.get()).collect();
@@ -87,9 +88,10 @@ impl Operator {
         }
     }
 
-    /// A member runs at another address. The others read their corrected files one after the other.
+    /// Moves a member to another address, then restarts consensusd on each other node to load the updated
+    /// configuration.
     async fn change_address(&mut self, member: usize) {
-        self.note(format!("node{} moves", member + 1));
+        self.note(format!("node{} moves to another address", member + 1));
         self.cluster.change_address(member);
         self.cluster.count_fault();
         for other in (0..self.cluster.nodes.len()).filter(|other| *other != member) {
@@ -112,7 +114,7 @@ impl Operator {
         match self.rng.below(11) {
             0..5 if !others.is_empty() => {
                 let node = *self.rng.pick(&others);
-                // After a wiped disk the old member is still there.
+                // After a disk wipe, the old member is still listed and must be replaced.
                 let wiped = self.cluster.wiped.get().map(|(wiped, _)| wiped);
                 let replaces = wiped.filter(|wiped| *wiped == node);
                 if self.cluster.is_shown(node) {
@@ -143,16 +145,17 @@ impl Operator {
                 let name = name(member);
                 self.ask(MembersAction::Cancel { name }).await;
             }
-            // MEM-1: it is cloned with its configuration, and both run. Not at an address that the others' files have: there the copy would count
-            // as the member that has moved, while the member is silent.
+            // MEM-1: clone the member, including its configuration, and run both. Avoid addresses that the other nodes
+            // have configured. There, the clone would be accepted as the relocated member whenever the member is
+            // unreachable.
             8 => {
                 let is_known = |node: usize| self.cluster.is_known(&self.cluster.nodes[node]);
                 let is_unused = |node: &&usize| !is_known(**node) && !self.cluster.is_shown(**node);
                 let unused = others.iter().find(is_unused);
                 if let Some(node) = unused {
-                    self.note(format!("node{} runs on a copy of {}", node + 1, name(member)));
+                    self.note(format!("node{} starts as a clone of {}", node + 1, name(member)));
                     self.cluster.start_copy(member, *node);
-                    // The others hear the copy alone for a while.
+                    // For a while, the other nodes can reach only the clone.
                     if self.rng.chance(500) {
                         self.cut_off(member);
                     }
@@ -168,8 +171,8 @@ impl Operator {
         }
     }
 
-    /// MEM-2: stops a member, adds a node, and makes that the leader. The member starts again when the faults end, and
-    /// can learn of the new node only from that node itself.
+    /// MEM-2: stops a member, adds a node, and makes the new node the leader. The member restarts when the faults end,
+    /// and can learn about the new node only from that node.
     async fn add_unknown_leader(&mut self) {
         let cluster = self.cluster.clone();
         let members = cluster.members();
@@ -223,7 +226,7 @@ impl Operator {
         }
     }
 
-    /// Asks the nodes in turn until one has a final answer. `true`: the change has begun.
+    /// Sends the request to random nodes until one gives a final response. Returns `true` if the change has started.
     pub async fn ask(&mut self, action: MembersAction) -> bool {
         let world = self.cluster.world.clone();
         let end = world.now_ns() + PATIENCE_MS * 1_000_000;
@@ -246,7 +249,7 @@ impl Operator {
         false
     }
 
-    /// Whether a change has begun; `None`: another node has to be asked, or the same one later.
+    /// Returns whether the change has started, or `None` if the request should be retried.
     fn is_final(&self, reply: &MembersReply) -> Option<bool> {
         match reply {
             Ok(_) => {
@@ -254,7 +257,7 @@ impl Operator {
                 Some(true)
             }
             Err(error) => {
-                self.note(format!("refused: {}", error.message));
+                self.note(format!("rejected: {}", error.message));
                 let again = [RefusalKind::NotLeader, RefusalKind::NotReady];
                 (!again.contains(&error.kind)).then_some(false)
             }

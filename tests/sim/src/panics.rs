@@ -1,15 +1,15 @@
-//! The panic hook: keeps the panics of simulated daemons, to report them with the seed.
+//! A panic hook that captures the panics of simulated daemons, so that they can be reported with the seed.
 
 use std::any::Any;
 use std::cell::RefCell;
 use std::panic::PanicHookInfo;
 
 thread_local! {
-    /// Place of the last panic; `None`: this thread's panics are printed as usual.
+    /// The location of the last panic, or `None` if this thread's panics are printed as usual.
     static LAST: RefCell<Option<String>> = const { RefCell::new(None) };
 }
 
-/// Installs the hook. It works for threads that have called [`watch`].
+/// Installs the hook. It affects only threads that have called [`enable_capture`].
 pub fn install() {
     let print = std::panic::take_hook();
     std::panic::set_hook(Box::new(move |info| {
@@ -37,12 +37,12 @@ fn keep(info: &PanicHookInfo<'_>) -> bool {
     .unwrap_or(false)
 }
 
-/// Keeps this thread's panics from now on.
+/// Captures this thread's panics from now on.
 pub fn watch() {
     LAST.set(Some(String::new()));
 }
 
-/// The message and the place of a panic of this thread.
+/// Returns the message and location of a panic on this thread.
 pub fn message(payload: &(dyn Any + Send)) -> String {
     let place = LAST.with_borrow(|last| last.clone().unwrap_or_default());
     format!("{} ({place})", crate::executor::text(payload))

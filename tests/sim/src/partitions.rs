@@ -1,4 +1,5 @@
-//! `cargo sim --partitions`: an operator splits partitions, moves them and chooses their leaders, while the nemesis makes its faults and the members change.
+//! `cargo sim --partitions`: an operator splits and moves partitions and chooses their leaders, concurrently with
+//! faults and membership changes.
 
 use crate::cluster::Cluster;
 use crate::nemesis;
@@ -14,11 +15,11 @@ use mareedb_ipc::wire::view::{ClusterView, GroupView};
 use mareedb_ipc::wire::{GroupId, NodeId};
 use std::rc::Rc;
 
-/// Time between two actions, on average.
+/// Mean time between actions.
 const GAP_MS: u64 = 3_000;
-/// Borders before, between and within the clients' keys. `bank.c` puts the bank over two partitions.
+/// Split points before, between and within the clients' keys. `bank.c` spreads the bank over two partitions.
 const BORDERS: [&str; 9] = ["bank.c", "bank.c", "counter", "k0", "k1", "k3", "once.", "once.1", "probe"];
-/// Replicas of a partition that is spread.
+/// Number of replicas per partition with `spread` placement.
 const REPLICAS: usize = 3;
 
 /// The settings of a run with partitions.
@@ -33,7 +34,7 @@ pub struct Partitioned {
 }
 
 impl Partitioned {
-    /// Puts them into a node's configuration.
+    /// Applies the settings to a node's configuration.
     pub fn configure(self, config: &mut Config) {
         if self.spreads {
             config.cluster.placement = Placement::Spread;
@@ -43,22 +44,22 @@ impl Partitioned {
     }
 }
 
-/// Draws the plan of a seed with partitions.
+/// Generates the plan with partitions for a seed.
 pub fn plan(seed: u64) -> Plan {
     let (mut rng, mut plan) = (Random::of(seed, 21), Plan::of(seed));
     let spreads = rng.chance(if plan.machines() > REPLICAS { 800 } else { 300 });
     if spreads && plan.nodes > REPLICAS {
-        // Two lost disks are more than three replicas bear.
+        // Three replicas cannot tolerate the loss of two disks.
         plan.kinds.retain(|kind| !matches!(kind, Kind::DiskFailure | Kind::BitRot));
         plan.kinds.push(Kind::Node);
     }
     if plan.spares == 0 {
-        // Nobody would upgrade them.
+        // Without spares, no operator runs to upgrade old nodes.
         plan.old.fill(false);
     }
     let by_size = plan.value_bytes == 2_000 && rng.chance(500);
     Plan {
-        // A child inherits what was done to its parent, which the checks of chains do not follow.
+        // Disable tampering. A child partition would inherit it from its parent, which the chain checks do not track.
         honest: None,
         faulty_s: plan.faulty_s.min(45),
         partitions: Some(Partitioned {
@@ -70,7 +71,7 @@ pub fn plan(seed: u64) -> Plan {
     }
 }
 
-/// The view of the node that leads the first partition.
+/// Returns the view of the node that leads the first partition.
 fn view(cluster: &Cluster) -> Option<ClusterView> {
     let node = &cluster.nodes[nemesis::leader(cluster)?];
     node.gateway.borrow().view.clone()
@@ -81,7 +82,7 @@ fn voters(group: &GroupView) -> impl Iterator<Item = NodeId> {
     voters.map(|(_, node, _)| *node)
 }
 
-/// What an operator might ask for, whether it can be done or not.
+/// Generates a random operator request, which may or may not be feasible.
 fn draw_action(view: &ClusterView, rng: &mut Random) -> Option<PartitionAction> {
     let name = |node: NodeId| Some(view.member(node)?.name.clone());
     let all = view.partitions();
@@ -100,7 +101,7 @@ fn draw_action(view: &ClusterView, rng: &mut Random) -> Option<PartitionAction> 
     })
 }
 
-/// Changes the partitions as long as there are faults.
+/// Changes the partitions until the fault phase ends.
 pub async fn operate(cluster: Rc<Cluster>, seed: u64) {
     if cluster.plan.partitions.is_none() {
         return;
@@ -118,7 +119,7 @@ pub async fn operate(cluster: Rc<Cluster>, seed: u64) {
         };
         cluster.world.note(|| format!("the operator asks to {action}"));
         if !cluster.plan.calm && rng.chance(300) {
-            // A split takes some round trips and writes, which other faults seldom hit.
+            // A split lasts only a few round trips and writes, so other faults rarely hit it.
             let step_ns = (cluster.plan.delay_us + cluster.plan.write_us) * 1_000;
             let after = rng.below(15 * step_ns + 50_000_000);
             let (cluster, mut rng) = (cluster.clone(), Random::of(rng.draw(), 24));
@@ -132,7 +133,7 @@ pub async fn operate(cluster: Rc<Cluster>, seed: u64) {
     }
 }
 
-/// Whether each partition keeps a majority if one more disk is lost.
+/// Returns whether every partition would keep a majority if one more disk were lost.
 pub fn bear_a_loss(cluster: &Cluster) -> bool {
     let bears = |view: &ClusterView, group: &GroupView| {
         let is_member = |node: &NodeId| view.member(*node).is_some_and(|it| !it.leaving);
@@ -142,7 +143,8 @@ pub fn bear_a_loss(cluster: &Cluster) -> bool {
         || view(cluster).is_some_and(|view| view.partitions().iter().all(|it| bears(&view, it)))
 }
 
-/// A partition that sleeps and has all its voters, with its leader. A member whose disk is lost may never have been replaced.
+/// Returns a sleeping partition whose voters are all online, and its leader. A voter can be offline if it lost its disk
+/// and was never replaced.
 pub fn sleeping(cluster: &Cluster) -> Option<(GroupId, NodeId)> {
     let view = view(cluster)?;
     let mut all = view.partitions().iter();
@@ -152,7 +154,7 @@ pub fn sleeping(cluster: &Cluster) -> Option<(GroupId, NodeId)> {
     Some((group.id, group.leader?))
 }
 
-/// Whether a member is to have a replica of a group.
+/// Returns whether a node should have a replica of the group.
 pub fn is_on(cluster: &Cluster, group: GroupId, node: &Node) -> bool {
     if cluster.plan.partitions.is_none() || group.is_meta() {
         return true;
@@ -162,13 +164,13 @@ pub fn is_on(cluster: &Cluster, group: GroupId, node: &Node) -> bool {
     group.is_some_and(|group| group.replicas.iter().any(|(_, on, _)| Some(*on) == gateway.id()))
 }
 
-/// What is still under way in a partition; `None`: all are at rest.
+/// Describes a partition change that is still in progress, or returns `None` if all partitions have settled.
 pub fn unfinished(cluster: &Cluster) -> Option<String> {
     cluster.plan.partitions?;
     let Some(leader) = nemesis::leader(cluster) else {
         return Some("the first partition has no leader".into());
     };
-    // A replica may wait for a node whose disk is lost.
+    // A replica move may be blocked by a node that has lost its disk.
     let are_all_there = cluster.nodes.iter().all(|node| !node.lost.get() && !node.broken.get());
     let is_at_rest = |group: &&GroupView| {
         group.leader.is_some()
@@ -179,5 +181,5 @@ pub fn unfinished(cluster: &Cluster) -> Option<String> {
     };
     let gateway = cluster.nodes[leader].gateway.borrow();
     let busy = gateway.view.as_ref()?.partitions().iter().find(|it| !is_at_rest(it))?;
-    Some(format!("a partition does not come to rest: {busy:?}"))
+    Some(format!("a partition did not settle: {busy:?}"))
 }

@@ -1,4 +1,5 @@
-//! The plan of a run: settings and kinds of faults, drawn from the seed, so that each seed stresses something else.
+//! The plan of a run. Its settings and fault kinds are generated from the seed, so that each seed stresses something
+//! different.
 
 use crate::bft::Faulty;
 use crate::discovery;
@@ -13,35 +14,35 @@ use std::path::Path;
 /// A kind of fault.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Kind {
-    /// One daemon of a node is killed; the rings stay.
+    /// One daemon of a node is killed. The rings survive.
     Daemon,
-    /// Two or three daemons of a node are killed, at once or shortly after each other.
+    /// Two or three daemons of a node are killed, simultaneously or in quick succession.
     Daemons,
     /// A whole node is killed with its supervisor, so that the rings are lost.
     Node,
-    /// Most nodes or all are killed.
+    /// Most or all nodes are killed.
     Nodes,
-    /// The rings between consensusd and storaged are replaced, and both restarted.
+    /// The rings between consensusd and storaged are replaced, and both daemons are restarted.
     Rings,
-    /// Daemons of a node stand still for a while.
+    /// Some daemons of a node are paused for a while.
     Pause,
-    /// The cluster falls into two parts.
+    /// The network is partitioned into two sides.
     Partition,
     /// One direction between two nodes is cut.
     OneWay,
-    /// The leader is cut off.
+    /// The leader is isolated.
     LeaderCutOff,
-    /// The leader is cut off, and responses to it arrive late, when another node may lead already.
+    /// The leader is isolated, and responses reach it late, when another node may already be the leader.
     LateResponses,
-    /// No node can connect to the leader any more, which can still connect to others.
+    /// No node can connect to the leader, but the leader can still connect to others.
     LeaderUnreachable,
-    /// The leader is cut off, and consensusd of the others is restarted, so that they forget the lease.
+    /// The leader is isolated, and consensusd restarts on the other nodes so that they forget its lease.
     LeaseForgotten,
     /// Most nodes are killed right after the next election.
     AfterElection,
-    /// consensusd is killed, and storaged as soon as the next run has its state.
+    /// consensusd is killed, and storaged is killed as soon as the restarted consensusd has loaded its state.
     StorageAtStart,
-    /// A node is cut off and healed several times.
+    /// A node is repeatedly isolated and reconnected.
     Flapping,
     /// One direction between two nodes is slow.
     Slow,
@@ -51,7 +52,7 @@ pub enum Kind {
     DiskStall,
     /// A wall clock jumps.
     Clock,
-    /// Leadership is handed over on request.
+    /// Leadership is transferred on request.
     Transfer,
     /// A node's disk fails: the node is lost for the rest of the run.
     DiskFailure,
@@ -59,9 +60,9 @@ pub enum Kind {
     BitRot,
     /// A node's disk is full for a while.
     DiskFull,
-    /// In BFT mode a node comes back on an older copy of its disk.
+    /// In BFT mode, a node restarts with an older copy of its disk.
     OldDisk,
-    /// In BFT mode a node hears the honest ones late, and the liars at once.
+    /// In BFT mode, messages from honest nodes to one node are delayed, but those from Byzantine nodes are not.
     Eclipse,
 }
 
@@ -92,22 +93,22 @@ const KINDS: [(Kind, u64); 23] = [
     (Kind::DiskFull, 2),
 ];
 
-/// Quick elections, see [`Plan::timing_ms`].
+/// Timing for quick elections. See [`Plan::timing_ms`].
 const QUICK_MS: (u64, u64, u64) = (100, 300, 400);
 
-/// The delay of a long line: 136 ms for a round trip, on average.
+/// The delay of a high-latency link, which gives an average round trip of 136 ms.
 const LONG_DELAY_US: u64 = 40_000;
-/// With so short a log a follower soon needs a snapshot.
+/// A log retention so short that a lagging follower soon needs a snapshot.
 const RETAIN_BYTES_MIN: u64 = 48 << 10;
 
-/// The lines between the nodes.
+/// The characteristics of the links between nodes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Line {
-    /// Little delay.
+    /// Low latency.
     Short,
-    /// Much delay, as over half a continent.
+    /// High latency, as across half a continent.
     Long,
-    /// Little bandwidth.
+    /// Low bandwidth.
     Narrow,
 }
 
@@ -120,7 +121,7 @@ impl Line {
         }
     }
 
-    /// `narrow` for a narrow line, otherwise `other`.
+    /// Returns `narrow` for low-bandwidth links, and `other` otherwise.
     fn narrow_or<T>(self, narrow: T, other: T) -> T {
         if self == Line::Narrow { narrow } else { other }
     }
@@ -131,81 +132,83 @@ impl Line {
 pub struct Plan {
     /// Number of nodes.
     pub nodes: usize,
-    /// Seconds with faults.
+    /// Duration of the fault phase, in seconds.
     pub faulty_s: u64,
     /// Mean time between faults, in milliseconds.
     pub gap_ms: u64,
-    /// Kinds of faults, each as often as its weight says.
+    /// The enabled fault kinds, each repeated according to its weight.
     pub kinds: Vec<Kind>,
     /// Number of clients.
     pub clients: usize,
     /// Mean time between a client's operations, in milliseconds.
     pub think_ms: u64,
-    /// Clients that share a session, which has as many requests at once.
+    /// Number of clients that share a session, which is also its maximum number of concurrent requests.
     pub clients_per_session: usize,
     /// Number of keys.
     pub keys: usize,
-    /// Bytes by which values are padded.
+    /// Number of padding bytes in each value.
     pub value_bytes: usize,
-    /// Heartbeat, shortest election timeout, longest one which is also the lease, in milliseconds.
+    /// The heartbeat interval and the minimum and maximum election timeouts, in milliseconds. The maximum is also the
+    /// leader lease.
     pub timing_ms: (u64, u64, u64),
     /// Mean delay of a frame, in microseconds.
     pub delay_us: u64,
-    /// How long a connection takes for a byte, in nanoseconds.
+    /// The transmission time per byte, in nanoseconds.
     pub byte_ns: u64,
-    /// Which nodes behave as release 0.1. With [`Plan::spares`] the operator upgrades them.
+    /// Whether each node emulates release 0.1. The operator upgrades these nodes if there are [`Plan::spares`].
     pub old: Vec<bool>,
     /// Mean time of a durable write, in microseconds.
     pub write_us: u64,
-    /// By how much each node's monotonic clock runs too fast, in millionths.
+    /// The drift of each node's monotonic clock, in parts per million.
     pub drift_ppm: Vec<i64>,
-    /// Bytes of the rings of client and peer lane: so small that they are full now and then.
+    /// The ring size of the client and peer channels. It is small enough that the rings occasionally fill up.
     pub ring_bytes: u64,
-    /// Bytes of the log lane's rings. A part of a snapshot must fit a quarter, as in every valid configuration.
+    /// The ring size of the log channel. As in every valid configuration, a snapshot chunk must fit in a quarter of it.
     pub log_bytes: u64,
-    /// Bytes of the bulk lane's rings, with the same condition.
+    /// The ring size of the bulk channel. A snapshot chunk must fit in a quarter of it.
     pub bulk_bytes: u64,
-    /// Bytes of a segment.
+    /// The size of a log segment.
     pub segment_bytes: u64,
     /// `storage.log_retain_bytes`.
     pub retain_bytes: u64,
     /// `storage.log_cache_bytes`.
     pub cache_bytes: u64,
-    /// Whether old versions are collected during the run.
+    /// Whether old versions are garbage-collected during the run.
     pub collects: bool,
     /// Whether there are no faults at all.
     pub calm: bool,
     /// Nodes that are lost while the cluster forms.
     pub loss: Option<EarlyLoss>,
-    /// When each node is started, in nanoseconds, if they discover each other; `None`: all at once, with each other in their files.
+    /// The start time of each node in nanoseconds, if the nodes use discovery. Otherwise they start together, with
+    /// configured peers.
     pub joins_ns: Option<Vec<u64>>,
-    /// Nodes that are no members at first, see [`crate::operator`].
+    /// Number of nodes that are not initial members. See [`crate::operator`].
     pub spares: usize,
-    /// Whether the operator's last change is a new leader whose addition one member has missed (MEM-2).
+    /// Whether the operator finishes by adding a node while a member is down, and making that node the leader (MEM-2).
     pub ends_with_unknown_leader: bool,
-    /// If replicas are tampered with, the node that never is and that keeps its disk, see [`crate::tamper`].
+    /// In runs with tampering, the node that is never tampered with and never loses its disk. See [`crate::tamper`].
     pub honest: Option<usize>,
-    /// `storage.proofs_bytes`. 0 is less than a file may set: with it even a short run prunes leaves.
+    /// `storage.proofs_bytes`. The value 0 is below the configurable minimum, and makes even a short run prune leaves.
     pub proofs_bytes: u64,
     /// `storage.seal_interval_ms`.
     pub seal_interval_ms: u64,
-    /// Set in BFT mode, see [`crate::bft`].
+    /// The faulty nodes, in BFT mode. See [`crate::bft`].
     pub bft: Option<Faulty>,
-    /// Set if partitions are split and moved, see [`crate::partitions`].
+    /// The partition settings, if partitions are split and moved. See [`crate::partitions`].
     pub partitions: Option<Partitioned>,
 }
 
 impl Plan {
-    /// Draws the plan of a seed.
+    /// Generates the plan for a seed.
     pub fn of(seed: u64) -> Plan {
         let mut rng = Random::of(seed, 10);
         let nodes = if rng.chance(750) { 3 } else { 5 };
-        // Runs with a few kinds of faults find more than runs with all of them.
+        // Runs with a few fault kinds find more bugs than runs with all of them.
         let share = *rng.pick(&[200, 400, 700, 1000]);
         let mut kinds = Vec::new();
         for (kind, weight) in KINDS {
             if rng.chance(share) {
-                kinds.extend(std::iter::repeat_n(kind, usize::try_from(weight).expect("a small number")));
+                kinds.extend(std::iter::repeat_n(kind, usize::try_from(weight).expect("weights are small")));
             }
         }
         if kinds.is_empty() {
@@ -215,12 +218,12 @@ impl Plan {
         if line == Line::Narrow {
             kinds = vec![Kind::Daemon, Kind::Reset, Kind::Transfer];
         }
-        // Late responses seldom show anything among other faults, and never with longer elections.
+        // Late responses rarely expose a bug when mixed with other faults, and never with longer election timeouts.
         let late = line == Line::Short && rng.chance(150);
         if late {
             kinds = vec![Kind::LateResponses];
         }
-        // Drawn by itself, so that the other plans stay as they were.
+        // Use a separate random stream, so that existing plans do not change.
         let spares = 2 * usize::from(line == Line::Short && Random::of(seed, 12).chance(300));
         let mut chains = Random::of(seed, 15);
         let wild = rng.chance(300);
@@ -243,9 +246,9 @@ impl Plan {
             clients: line.narrow_or(2, rng.index(4) + 2),
             think_ms: line.narrow_or(2_000, *rng.pick(&[40, 150, 500, 1_500])),
             keys: rng.index(5) + 2,
-            // Over a narrow line such a value takes longer than an election timeout.
+            // On a low-bandwidth link, sending a value of this size takes longer than an election timeout.
             value_bytes: line.narrow_or(25_000, *rng.pick(&[0, 0, 100, 2_000])),
-            // The default; quick elections; a lease that outlasts most elections.
+            // Choose between the default, quick elections, and a lease that outlasts most elections.
             timing_ms: match line {
                 Line::Short if late => QUICK_MS,
                 Line::Short => *rng.pick(&[(0, 500, 1000), QUICK_MS, (100, 300, 2000)]),
@@ -271,17 +274,17 @@ impl Plan {
             collects: Random::of(seed, 14).chance(500),
             calm: rng.chance(20),
             loss: EarlyLoss::of(seed, nodes),
-            // Over a narrow line a minority may be cut off for so long that the others do without it.
+            // On low-bandwidth links, a minority may be isolated for so long that the others form a cluster without it.
             joins_ns: discovery::joining(seed, nodes).filter(|_| line != Line::Narrow),
             clients_per_session: *rng.pick(&[1, 1, 2, 3]),
         };
         plan.honest = plan.honest.filter(|_| !plan.calm);
         if plan.honest.is_some() {
-            // Snapshots pass odd outcomes on, and copies have to end within short logs.
+            // Use short logs, so that snapshots propagate divergences and rebuilds must finish within the retained log.
             plan.retain_bytes = RETAIN_BYTES_MIN;
         }
         if plan.spares > 0 {
-            // The operator loses disks, too, and more than that no cluster bears.
+            // The operator also wipes disks, and the cluster cannot tolerate further losses.
             let loses_disk = |kind: &Kind| matches!(kind, Kind::DiskFailure | Kind::BitRot);
             plan.kinds.retain(|kind| !loses_disk(kind));
             plan.kinds.push(Kind::Daemon);
@@ -290,28 +293,29 @@ impl Plan {
         plan
     }
 
-    /// Percentage of the faults that are of these kinds.
+    /// Returns the percentage of faults that are of these kinds.
     pub fn share_of(&self, kinds: &[Kind]) -> usize {
         100 * self.kinds.iter().filter(|kind| kinds.contains(kind)).count() / self.kinds.len()
     }
 
-    /// How a node lies.
+    /// Returns a node's Byzantine behaviour, if it has one.
     pub fn lie(&self, node: usize) -> Option<Lie> {
         self.bft.as_ref()?.lie(node)
     }
 
-    /// Number of all nodes, members or not.
+    /// Returns the total number of nodes, including spares.
     pub fn machines(&self) -> usize {
         self.nodes + self.spares
     }
 
-    /// Factor of all time limits: everything takes longer over a narrow line, and so do three steps of votes over a long one.
+    /// Returns the multiplier for all timeouts. Everything is slower on low-bandwidth links, and the three BFT voting
+    /// steps are slow on high-latency links.
     pub fn patience(&self) -> u64 {
         let is_far = self.bft.is_some() && self.delay_us >= LONG_DELAY_US;
         if self.byte_ns > 0 || is_far { 4 } else { 1 }
     }
 
-    /// Number and sizes of the rings of a node.
+    /// Returns the number and sizes of a node's rings.
     pub fn topology(&self) -> Topology {
         let ring = self.ring_bytes;
         Topology {
@@ -321,7 +325,7 @@ impl Plan {
                 log: self.log_bytes,
                 client: ring,
                 peer: ring,
-                // The bulk lane carries appends, too.
+                // The bulk channel also carries appends.
                 bulk: self.bulk_bytes.max(ring),
                 read: 4096,
                 may_keep: true,
@@ -329,7 +333,7 @@ impl Plan {
         }
     }
 
-    /// The configuration of a node, whose trees are in `dir`.
+    /// Returns the configuration of a node that stores its trees in `dir`.
     pub fn config(&self, node: usize, dir: &Path) -> Config {
         let mut config = Config::default();
         config.server.advertise_addr = Some(host(node));
@@ -361,12 +365,12 @@ impl Plan {
     }
 }
 
-/// The address by number.
+/// Returns the IP address for an address index.
 pub fn host(place: usize) -> String {
     format!("127.0.0.{}", place + 1)
 }
 
-/// `ip:port` at which a node is dialled.
+/// Returns the `ip:port` for an address index.
 pub fn addr(place: usize) -> String {
     format!("{}:7001", host(place))
 }

@@ -1,6 +1,8 @@
-//! The operator's part in healing: orders a rebuild where a node rightly waits for one, and asks for the seal that finds a silent difference.
+//! Simulates the operator's role in repairs: ordering a rebuild when a node legitimately waits for one, and requesting
+//! a seal to expose a silent divergence.
 //!
-//! The operator acts only on what the nodes show, so that a cluster which should heal by itself gets no help, but knows which copy is right.
+//! The operator knows which replica is correct, but acts only on what the nodes report. A cluster that should repair
+//! itself therefore gets no help.
 
 use crate::cluster::Cluster;
 use crate::node::Node;
@@ -17,10 +19,10 @@ use std::collections::BTreeSet;
 use std::rc::Rc;
 use std::time::Duration;
 
-/// Time between two looks at the cluster, on average.
+/// Mean interval between polls of the cluster.
 const GAP_MS: u64 = 2_000;
 
-/// Looks after the replicas until the run ends.
+/// Monitors the replicas and orders repairs until the run ends.
 pub async fn run(cluster: Rc<Cluster>, seed: u64) {
     if cluster.plan.honest.is_none() {
         return;
@@ -38,7 +40,7 @@ pub async fn run(cluster: Rc<Cluster>, seed: u64) {
                 if rebuild.is_none() && source.is_none() {
                     continue;
                 }
-                // Only at the second look: the nodes get time to decide by themselves, rightly or not.
+                // Act only on the second poll, so that the nodes have time to make their own decision, right or wrong.
                 if !waited.contains(&(node.number, view.group)) {
                     waiting.insert((node.number, view.group));
                 } else if let Some(rebuild) = rebuild {
@@ -52,32 +54,32 @@ pub async fn run(cluster: Rc<Cluster>, seed: u64) {
     }
 }
 
-/// Whether a node is itself, and has its disk.
+/// Returns whether a node is not a clone and has a working disk.
 fn is_there(node: &Node) -> bool {
     node.copy_of.get().is_none() && !node.lost.get() && !node.broken.get()
 }
 
-/// The node of a replica, if it runs and has its disk.
+/// Returns the node with this id, if it is running and has a working disk.
 fn running(cluster: &Cluster, id: NodeId) -> Option<&Node> {
     let node = &cluster.nodes[cluster.node_of(id)?];
     is_there(node).then_some(node)
 }
 
-/// A replica that is to be rebuilt, and its source.
+/// A replica to rebuild, and its source.
 #[derive(Clone, Copy)]
 struct Rebuild {
     id: NodeId,
     from: NodeId,
 }
 
-/// The rebuild of a node's replica, if its own view of the group calls for an order.
+/// Returns the rebuild to order for a node's replica, if the node's own view of the group requires one.
 fn needed_rebuild(cluster: &Cluster, node: &Node, view: &ChainView) -> Option<Rebuild> {
     let id = node.gateway.borrow().id()?;
     let own = view.replicas.iter().find(|replica| replica.node == id)?;
     let (from, source) = source(cluster, view).filter(|(from, _)| *from != id)?;
     let mut replicas = view.replicas.iter();
     let is_anybody_away = replicas.any(|replica| running(cluster, replica.node).is_none());
-    // A node that is down is awaited, unless it may never come back.
+    // Wait for a node that is down, unless it may never return.
     let may_stay_away = cluster.wiped.get().is_some() || !cluster.nodes.iter().all(is_there);
     let is_due = match (&own.standing.quarantine, &own.healing) {
         (Some(_), Some(Healing::NeedsOperator(_))) => true,
@@ -96,7 +98,7 @@ fn needed_rebuild(cluster: &Cluster, node: &Node, view: &ChainView) -> Option<Re
     is_due.then_some(Rebuild { id, from })
 }
 
-/// The replica to copy from: an honest one. If snapshots have left none, any that is intact.
+/// Selects the source of a rebuild: an honest replica or, if snapshots have overwritten all of those, any intact one.
 fn source<'a>(cluster: &'a Cluster, view: &ChainView) -> Option<(NodeId, &'a Node)> {
     let ids = view.replicas.iter().map(|replica| replica.node);
     let nodes = ids.filter_map(|id| Some((id, running(cluster, id)?)));
@@ -104,15 +106,15 @@ fn source<'a>(cluster: &'a Cluster, view: &ChainView) -> Option<(NodeId, &'a Nod
     let serving = nodes.filter(|(_, node)| serves(node));
     let is_kept = |node: &Node| cluster.plan.honest == Some(node.number);
     let best = serving.max_by_key(|(_, node)| (odd_since(node) == Some(None), is_kept(node)))?;
-    // While the spared node is down, the right copy may be there alone.
+    // Wait while the untampered node is down, because it may hold the only correct replica.
     let honest = &cluster.nodes[cluster.plan.honest?];
     (odd_since(best.1) == Some(None) || honest.store().is_some()).then_some(best)
 }
 
-/// If the order is lost, the next look shows that.
+/// Orders a rebuild. If the order is lost, the next poll detects that.
 fn order(cluster: &Cluster, node: &Node, group: GroupId, Rebuild { id, from }: Rebuild) {
     let name = node.name();
-    let note = || format!("{group}: {name} is to be rebuilt from {from}");
+    let note = || format!("{group}: the operator orders a rebuild of {name} from {from}");
     cluster.world.note(note);
     node.tampered.borrow_mut().has_order = true;
     let order = Order::Rebuild(RebuildOrder { from: cluster.plan.bft.is_none().then_some(from) });
@@ -123,16 +125,17 @@ fn order(cluster: &Cluster, node: &Node, group: GroupId, Rebuild { id, from }: R
     });
 }
 
-/// The source that an order has named for a node's replica, while that is not rebuilt.
+/// Returns the source named in the pending rebuild order for a node's replica.
 fn named_source(node: &Node, view: &ChainView) -> Option<NodeId> {
     let id = node.gateway.borrow().id()?;
     let own = view.replicas.iter().find(|replica| replica.node == id)?;
     own.standing.quarantine.as_ref()?.order?.from
 }
 
-/// TL-5: a replica whose log is too far behind needs a leader's snapshot, and takes none but that of the named source.
+/// Transfers leadership to the source of a rebuild. TL-5: a replica whose log is too far behind needs a snapshot from
+/// the leader, and accepts one only from the named source.
 fn hand_leadership_to(cluster: &Cluster, source: NodeId) {
-    cluster.world.note(|| format!("{source} is to lead"));
+    cluster.world.note(|| format!("the operator transfers leadership to {source}"));
     for node in 0..cluster.nodes.len() {
         let _ = gateway::call(cluster, node, |call| ToConsensus::Admin {
             call,
@@ -141,7 +144,8 @@ fn hand_leadership_to(cluster: &Cluster, source: NodeId) {
     }
 }
 
-/// Stands in for the daily seal, while replicas differ in a way that only a seal shows and no node says so.
+/// Requests a seal, in place of the daily one, if replicas have diverged in a way that only a seal detects and no node
+/// reports it.
 fn seal_if_needed(cluster: &Cluster) -> Option<()> {
     let leader = nemesis::leader(cluster).filter(|_| cluster.needs_seal.get())?;
     let members = cluster.members().into_iter().map(|it| &cluster.nodes[it]);
@@ -151,7 +155,7 @@ fn seal_if_needed(cluster: &Cluster) -> Option<()> {
     if states.iter().all(|state| *state == states[0]) || !views.is_empty() {
         return None;
     }
-    cluster.world.note(|| "a seal is asked for".into());
+    cluster.world.note(|| "the operator requests a seal".into());
     let until = Until::after(cluster.world.up_us_of(leader), Duration::from_secs(1));
     let asked = gateway::call(cluster, leader, |call| ToConsensus::Propose {
         call,

@@ -1,4 +1,4 @@
-//! Reads and updates `planted-seeds.txt`, which has one line for each planted fault: its name, and a seed that detects it.
+//! Reads and updates `planted-seeds.txt`. Each line holds the name of a planted fault and a seed that detects it.
 
 use mareedb_ipc::world::Failpoint;
 use std::collections::BTreeMap;

@@ -1,4 +1,5 @@
-//! A tree that lacks an element that its state record counts is found, though its digest is that of the other replicas (SM-5).
+//! Tests that a recount detects a tree that is missing an item counted in its state record, even though its digest
+//! matches the other replicas (SM-5).
 
 use crate::executor::Executor;
 use bytes::Bytes;
@@ -17,10 +18,10 @@ fn open(dir: &Path) -> Store {
         proofs_bytes: 1 << 20,
         first_rules: Rules::default(),
     });
-    let store = store.expect("a store");
+    let store = store.expect("failed to open the store");
     let range = KeyRange { start: Bytes::new(), end: Bytes::new(), epoch: 1 };
     let created = store.create_replica(FIRST_DATA_GROUP, ReplicaId(1), range);
-    created.expect("a replica");
+    created.expect("failed to create the replica");
     store
 }
 
@@ -29,11 +30,12 @@ fn entry(index: u64, command: &Command) -> LogEntry {
     LogEntry { position: LogPosition { term: 1, index }, body: EntryBody::Normal(stamp.on(&encode_command(command))) }
 }
 
-/// Copies a store with a session, an outcome and a key by a snapshot. Returns the copy's recount, and whether both have the same digest.
+/// Copies a store that holds a session, an outcome and a key through a snapshot. Returns the result of recounting the
+/// copy, and whether the digests match.
 fn copied(planted: Option<Failpoint>) -> (Result<(), String>, bool) {
     world::plant(planted);
     let _entered = world::enter(Executor::new(1, 1));
-    let dir = tempfile::tempdir().expect("a directory");
+    let dir = tempfile::tempdir().expect("failed to create a temporary directory");
     let first = open(&dir.path().join("first"));
     let session = RandomId(7);
     let entries = [
@@ -48,15 +50,15 @@ fn copied(planted: Option<Failpoint>) -> (Result<(), String>, bool) {
             },
         ),
     ];
-    first.apply(FIRST_DATA_GROUP, &entries, 0).expect("applied");
-    first.recount(FIRST_DATA_GROUP).expect("all is there");
-    let (id, meta) = first.open_snapshot(FIRST_DATA_GROUP).expect("a snapshot");
-    let chunk = first.read_snapshot(id, &[], 1 << 20).expect("a chunk");
+    first.apply(FIRST_DATA_GROUP, &entries, 0).expect("failed to apply the entries");
+    first.recount(FIRST_DATA_GROUP).expect("the source should pass the recount");
+    let (id, meta) = first.open_snapshot(FIRST_DATA_GROUP).expect("failed to open a snapshot");
+    let chunk = first.read_snapshot(id, &[], 1 << 20).expect("failed to read a snapshot chunk");
     let second = open(&dir.path().join("second"));
-    second.begin_install(FIRST_DATA_GROUP, id).expect("begun");
-    second.install_chunk(id, 0, &chunk).expect("taken");
+    second.begin_install(FIRST_DATA_GROUP, id).expect("failed to start the install");
+    second.install_chunk(id, 0, &chunk).expect("failed to install the chunk");
     let installed = second.finish_install(FIRST_DATA_GROUP, id, &meta);
-    installed.expect("installed");
+    installed.expect("failed to finish the install");
     let same = first.digest(FIRST_DATA_GROUP) == second.digest(FIRST_DATA_GROUP);
     let recounted = second.recount(FIRST_DATA_GROUP);
     (recounted.map_err(|error| error.to_string()), same)
@@ -67,6 +69,6 @@ fn det_1_a_recount_finds_a_missing_session() {
     let (recounted, same) = copied(None);
     assert!(recounted.is_ok() && same, "{recounted:?}");
     let (recounted, same) = copied(Some(Failpoint::SnapshotWithoutSessions));
-    assert!(same, "the digest itself shows nothing");
+    assert!(same, "the digests should match despite the missing session");
     assert!(recounted.is_err());
 }

@@ -1,4 +1,4 @@
-//! Runs a seed: a cluster forms, gets faults, is healed, and has to serve again in time.
+//! Runs one seed: forms a cluster, injects faults, heals them, and checks that the cluster recovers in time.
 
 use crate::checks::Violation;
 use crate::client::{self, Clients};
@@ -20,45 +20,48 @@ use std::sync::atomic::AtomicBool;
 const SECOND: u64 = 1_000_000_000;
 /// Time limit for a cluster to form without faults.
 const FORMS_NS: u64 = 30 * SECOND;
-/// For a formed cluster to serve without some nodes: a lease, an election timeout, and the time after which connections are given up.
+/// Time limit for a formed cluster to become ready without some nodes. It covers a lease, an election timeout and a
+/// connection timeout.
 const SERVES_NS: u64 = 10 * SECOND;
-/// Nodes that discover each other form a cluster when nobody new has come for 10 s: lost ones are back before.
+/// The time after which lost nodes return in runs with discovery. It must be below 10 s, because the others form a
+/// cluster once no new node has appeared for that long.
 const BACK_NS: u64 = 5 * SECOND;
-/// For a write after the faults: a lease, an election timeout, and what nodes need to start and connect.
+/// Time limit for the first write after the faults. It covers a lease, an election timeout, and the time that nodes
+/// need to start and connect.
 const HEALS_NS: u64 = 10 * SECOND;
-/// For all replicas to be equal and all clients to be done, which may need several replies.
+/// Time limit for all replicas to converge and all clients to finish, which may take several round trips.
 const EQUAL_NS: u64 = 40 * SECOND;
-/// For a node to find an edited file: it may have to start, and looks once a second.
+/// Time allowed for a node to detect an edited file. The node may have to start first, and checks once per second.
 const FINDS_NS: u64 = 4 * SECOND;
-/// For all replicas that were tampered with to be rebuilt: after copies that have failed, the next one waits for up to a minute.
+/// Time limit for rebuilding all tampered replicas. After failed attempts, a rebuild backs off for up to a minute.
 const REBUILDS_NS: u64 = 90 * SECOND;
-/// For a partition without requests to fall asleep.
+/// Time allowed for an idle partition to go to sleep.
 const SLEEPS_NS: u64 = 4 * SECOND;
-/// For reading everything at the end.
+/// Time limit for the final reads.
 const READ_NS: u64 = 40 * SECOND;
 
-/// Begins the name of a run's directory.
+/// The name prefix of a run's temporary directory.
 pub const DIR_PREFIX: &str = "mareedb-sim-";
 
-/// Options of a run, beside its seed.
+/// The options of a run, apart from its seed.
 #[derive(Clone, Debug, Default)]
 pub struct Options {
-    /// The failpoint that is set.
+    /// The enabled failpoint, if any.
     pub planted: Option<Failpoint>,
     /// Whether the cluster is in BFT mode.
     pub bft: bool,
     /// Whether partitions are split and moved.
     pub partitions: bool,
-    /// Whether events are printed as they come.
+    /// Whether events are printed as they occur.
     pub verbose: bool,
-    /// Where the trees are kept; `None`: in memory, if there is a file system for that.
+    /// The directory for the trees. The default is `/dev/shm` if it exists.
     pub dir: Option<PathBuf>,
-    /// Ends the run at once when it is set. Its report means nothing then.
+    /// Aborts the run immediately when set. The report of an aborted run is meaningless.
     pub cancelled: Arc<AtomicBool>,
 }
 
 impl Options {
-    /// The argument that selects this mode, with a space before it.
+    /// Returns the command-line flag that selects this mode, with a leading space.
     pub fn mode_argument(&self) -> &'static str {
         match (self.bft, self.partitions) {
             (true, _) => " --bft",
@@ -67,7 +70,7 @@ impl Options {
         }
     }
 
-    /// The plan of a seed.
+    /// Generates the plan for a seed.
     pub fn plan(&self, seed: u64) -> Plan {
         if self.bft {
             bft::plan(seed)
@@ -84,21 +87,21 @@ impl Options {
 pub struct Report {
     /// The seed of the run.
     pub seed: u64,
-    /// The digest of the trace: it differs if anything does.
+    /// The digest of the trace. Any difference between two runs changes it.
     pub digest: u64,
-    /// The first violation; `None`: there is none.
+    /// The first violation, if any.
     pub violation: Option<Violation>,
-    /// The last events, a line each.
+    /// The last events, one per line.
     pub tail: String,
     /// Virtual time, in nanoseconds.
     pub virtual_ns: u64,
-    /// Number of polls of tasks.
+    /// Number of task polls.
     pub steps: u64,
-    /// Number of clients' operations.
+    /// Number of client operations.
     pub operations: usize,
-    /// Number of operations that got an answer.
+    /// Number of operations with a known outcome.
     pub answered: usize,
-    /// Number of faults that took place.
+    /// Number of faults that took effect.
     pub faults: u64,
     /// Number of elections that were won.
     pub elections: u64,
@@ -106,7 +109,7 @@ pub struct Report {
     pub quarantines: u64,
     /// Number of entries that were committed.
     pub committed: u64,
-    /// Undecided objects with the reasons, such as a key whose operations have too many possible orders.
+    /// The undecided objects, each with a reason. An example is a key whose operations have too many possible orders.
     pub undecided: Vec<String>,
     /// Time from the end of the faults until a write was acknowledged, in nanoseconds.
     pub healed_ns: Option<u64>,
@@ -122,11 +125,11 @@ fn scratch(options: &Options) -> PathBuf {
 /// Runs a seed.
 ///
 /// # Panics
-/// There is no room for the trees.
+/// Panics if the temporary directory for the trees cannot be created.
 pub fn run(seed: u64, options: &Options) -> Report {
     panics::watch();
     let plan = options.plan(seed);
-    let dir = tempfile::Builder::new().prefix(DIR_PREFIX).tempdir_in(scratch(options)).expect("room for the trees");
+    let dir = tempfile::Builder::new().prefix(DIR_PREFIX).tempdir_in(scratch(options)).expect("failed to create a temporary directory for the trees");
     world::plant(options.planted);
     let executor = Executor::new(seed, plan.machines());
     executor.cancel_by(options.cancelled.clone());
@@ -202,7 +205,7 @@ impl Run {
         }
         world.run(FORMS_NS, &|| self.is_violated() || self.has_formed())?;
         if !self.has_formed() && !self.is_violated() {
-            cluster.violated("LIVE", "the cluster does not form".into());
+            cluster.violated("LIVE", "the cluster did not form".into());
         }
         if self.is_violated() {
             return Ok(());
@@ -226,11 +229,11 @@ impl Run {
             return Ok(());
         }
         nemesis::heal(cluster);
-        *healed_ns = self.probe(client::PROBE, "after the faults")?;
+        *healed_ns = self.probe(client::PROBE, "after the faults ended")?;
         if self.is_violated() {
             return Ok(());
         }
-        // One that is silent has fetched nothing.
+        // Stop the Byzantine behaviour so that silent nodes, which have fetched no blocks, can catch up.
         cluster.are_lying.set(false);
         self.await_rebuilds()?;
         if self.is_violated() {
@@ -252,7 +255,7 @@ impl Run {
             return Ok(());
         }
         if !self.are_replicas_equal() {
-            let what = format!("replicas are not equal: {:?}", self.states());
+            let what = format!("replicas did not converge: {:?}", self.states());
             cluster.violated("LIVE", what);
             return Ok(());
         }
@@ -261,13 +264,13 @@ impl Run {
             return Ok(());
         }
         if cluster.is_changing() {
-            let what = format!("members still change: {:?}", cluster.members());
+            let what = format!("a membership change did not finish: {:?}", cluster.members());
             cluster.violated("LIVE", what);
             return Ok(());
         }
         let busy = self.clients.busy.get();
         if busy > 0 {
-            let what = format!("{busy} clients wait {} s after the faults", equal_ns / SECOND);
+            let what = format!("{busy} clients are still waiting {} s after the faults ended", equal_ns / SECOND);
             cluster.violated("LIVE", what);
             return Ok(());
         }
@@ -275,7 +278,8 @@ impl Run {
         self.check_sleeping_leader()
     }
 
-    /// LIVE-8: checks that a sleeping partition gets another leader, although no client asks and no connection is refused.
+    /// LIVE-8: checks that a sleeping partition elects a new leader, even without client requests or refused
+    /// connections.
     fn check_sleeping_leader(&self) -> Result<(), Panicked> {
         let (cluster, world) = (&self.cluster, &self.cluster.world);
         let are_all_there = cluster.nodes.iter().all(|node| !node.lost.get() && !node.broken.get());
@@ -304,12 +308,12 @@ impl Run {
         };
         world.run(HEALS_NS * cluster.plan.patience(), &|| self.is_violated() || is_replaced())?;
         if !is_replaced() {
-            cluster.violated("LIVE-8", format!("{group} gets no other leader"));
+            cluster.violated("LIVE-8", format!("{group} did not elect a new leader"));
         }
         Ok(())
     }
 
-    /// Writes a key. Returns how long that took; too long is a violation.
+    /// Writes a key and returns how long that took. A timeout is a violation.
     fn probe(&self, number: usize, when: &str) -> Result<Option<u64>, Panicked> {
         let (cluster, world) = (&self.cluster, &self.cluster.world);
         let from = world.now_ns();
@@ -320,13 +324,13 @@ impl Run {
         let probed = || self.clients.probed_ns.get();
         world.run(limit, &|| self.is_violated() || probed().is_some())?;
         if probed().is_none() && !self.is_violated() {
-            let what = format!("nobody can write {} s {when}", limit / SECOND);
+            let what = format!("no write succeeded within {} s {when}", limit / SECOND);
             cluster.violated("LIVE", what);
         }
         Ok(probed().map(|at| at - from))
     }
 
-    /// Waits until all that was tampered with is found and healed.
+    /// Waits until all tampered replicas have been detected and repaired.
     fn await_rebuilds(&self) -> Result<(), Panicked> {
         let (cluster, world) = (&self.cluster, &self.cluster.world);
         if cluster.plan.honest.is_none() {
@@ -346,7 +350,7 @@ impl Run {
                 break;
             }
             if world.now_ns() > end {
-                let what = format!("replicas are not healed; intact, and odd since: {states:?}");
+                let what = format!("replicas were not repaired; (intact, diverged since) per node: {states:?}");
                 cluster.violated("LIVE", what);
             }
             world.run(SECOND / 2, &|| self.is_violated())?;
@@ -354,7 +358,7 @@ impl Run {
         Ok(())
     }
 
-    /// LIVE-5: checks that another node comes to lead when no node can connect to the leader any more.
+    /// LIVE-5: checks that another node takes over when no node can connect to the leader.
     fn check_unreachable_leader(&self) -> Result<(), Panicked> {
         let cluster = &self.cluster;
         if cluster.plan.bft.is_some() || cluster.plan.spares > 0 || self.usable_nodes().count() < cluster.nodes.len() {
@@ -364,12 +368,13 @@ impl Run {
             return Ok(());
         };
         cluster.block_connections_to(leader);
-        self.probe(client::PROBE_PAST, "after the leader was closed to others")?;
+        self.probe(client::PROBE_PAST, "after connections to the leader were blocked")?;
         cluster.network.borrow_mut().open_to(leader);
         Ok(())
     }
 
-    /// FORM-3: loses nodes while the cluster forms, and checks that the others serve if it has formed.
+    /// FORM-3: takes nodes away during cluster formation, and checks that the others become ready if the cluster has
+    /// formed.
     fn form_without(&self, loss: &EarlyLoss) -> Result<(), Panicked> {
         let (cluster, world) = (&self.cluster, &self.cluster.world);
         world.run(loss.at_ns, &|| self.is_violated())?;
@@ -378,20 +383,20 @@ impl Run {
             let nodes = cluster.nodes.iter().take(cluster.plan.nodes);
             nodes.filter(|node| !loss.nodes.contains(&node.number))
         };
-        let shows = |node: &Node, what: fn(&ClusterView) -> bool| {
+        let shows = |node: &Node, predicate: fn(&ClusterView) -> bool| {
             let gateway = node.gateway.borrow();
-            gateway.view.as_ref().is_some_and(what)
+            gateway.view.as_ref().is_some_and(predicate)
         };
         let serve = || left().all(|node| shows(node, |view| view.ready));
         let limit = match cluster.plan.joins_ns {
-            // Later the others would do without them.
+            // After a longer absence, the others would form a cluster without the lost nodes.
             Some(_) => BACK_NS,
             None => SERVES_NS * cluster.plan.patience(),
         };
         world.run(limit, &|| self.is_violated() || serve())?;
         let formed = left().any(|node| shows(node, |view| view.me.cluster.is_some()));
         if !self.is_violated() && formed && !serve() {
-            let what = format!("formed, and not served without {:?}", loss.nodes);
+            let what = format!("the cluster formed but did not become ready without nodes {:?}", loss.nodes);
             cluster.violated("FORM-3", what);
         }
         loss.heal(cluster);
@@ -405,7 +410,7 @@ impl Run {
         world.spawn(None, body);
         world.run(READ_NS, &|| self.is_violated() || self.clients.read.get())?;
         if !self.is_violated() && !self.clients.read.get() {
-            let what = "what was written cannot be read though nothing is wrong".to_owned();
+            let what = "the final reads timed out although no fault is active".to_owned();
             cluster.violated("LIVE", what);
         }
         for node in self.usable_nodes() {
@@ -415,10 +420,10 @@ impl Run {
             let shard = shard.borrow();
             for (group, ..) in shard.store().replicas() {
                 if shard.store().is_quarantined(group) {
-                    let what = format!("{group}: node{} is in quarantine", node.number + 1);
+                    let what = format!("{group}: node{} is still quarantined", node.number + 1);
                     cluster.violated("LIVE", what);
                 } else if let Err(error) = shard.store().recount(group) {
-                    let what = format!("{group}: the tree of node{}: {error}", node.number + 1);
+                    let what = format!("{group}: the recount failed on node{}: {error}", node.number + 1);
                     cluster.violated("DET-1", what);
                 }
             }
@@ -426,7 +431,7 @@ impl Run {
         Ok(())
     }
 
-    /// The members whose disks are sound.
+    /// Returns the members with a working disk.
     fn usable_nodes(&self) -> impl Iterator<Item = &Node> {
         let cluster = &self.cluster;
         let changes = cluster.plan.spares > 0;
@@ -446,7 +451,7 @@ impl Run {
         })
     }
 
-    /// Last applied index and digest of each group, by node.
+    /// Returns the last applied index and digest of each group, for each node.
     fn states(&self) -> Vec<Vec<(GroupId, u64, String)>> {
         self.usable_nodes()
             .map(|node| {
@@ -466,7 +471,7 @@ impl Run {
             .collect()
     }
 
-    /// Whether each node has the replicas that it should have, and no others, and those of a group are equal.
+    /// Returns whether each node has exactly its assigned replicas, and all replicas of each group are equal.
     fn are_replicas_equal(&self) -> bool {
         let states = self.states();
         let mut first = BTreeMap::new();

@@ -12,26 +12,27 @@ use std::ops::Range;
 use std::process::ExitCode;
 use std::sync::Mutex;
 
-/// A search without --seeds gives up after so many runs.
+/// Maximum number of runs in a search without --seeds.
 const RUNS_MAX: u64 = 500;
-/// It also gives up after so many plans, because it may be that none of them provokes the fault.
+/// Maximum number of plans to consider in a search without --seeds, in case no plan provokes the fault.
 const PLANS_MAX: u64 = 10_000_000;
 
-/// The search for a run that notices a failpoint.
+/// The state of a search for a run that detects a failpoint.
 #[derive(Default)]
 struct Search {
-    /// The first seed that has detected it, and the violation that this seed reported.
+    /// The first seed that detected the failpoint, and the violation that it reported.
     found: Option<(u64, String)>,
-    /// Other violations, with the number of runs: the failpoint may cause them, but they are no signs of it.
+    /// The number of runs with each other violation. The failpoint may have caused them, but they do not count as
+    /// detecting it.
     others: BTreeMap<&'static str, u64>,
 }
 
 impl Search {
-    /// Adds the report of a run. Returns whether the search has to continue.
+    /// Adds the report of a run. Returns whether the search should continue.
     fn add(&mut self, fault: Failpoint, report: &Report) -> bool {
         if let Some(violation) = &report.violation {
             if shows(fault, violation) {
-                // A panic's backtrace follows its message.
+                // Keep only the first line, because a backtrace may follow a panic message.
                 let what = violation.what.lines().next().unwrap_or_default();
                 self.found.get_or_insert((report.seed, format!("{}: {what}", violation.id)));
             } else {
@@ -42,7 +43,8 @@ impl Search {
     }
 }
 
-/// Runs seeds with a planted fault until one of them detects it. Without `seeds` it runs those that are likely to.
+/// Runs seeds with a planted fault until one detects it. If `seeds` is `None`, runs the seeds that are likely to detect
+/// it.
 fn search(arguments: &Arguments, fault: Failpoint, seeds: Option<Range<u64>>) -> (Search, Summary) {
     let is_single = seeds.as_ref().is_some_and(|seeds| seeds.end == seeds.start + 1);
     let prints_events = arguments.verbose || (!arguments.record && is_single);
@@ -56,12 +58,12 @@ fn search(arguments: &Arguments, fault: Failpoint, seeds: Option<Range<u64>>) ->
         if summary.seeds % 100 == 0 {
             println!("{fault:?}: tried {} seeds, now at seed {}", summary.seeds, report.seed);
         }
-        search.lock().expect("no poison").add(fault, report) && !(is_open && summary.seeds >= RUNS_MAX)
+        search.lock().expect("lock poisoned").add(fault, report) && !(is_open && summary.seeds >= RUNS_MAX)
     });
-    (search.into_inner().expect("no poison"), summary)
+    (search.into_inner().expect("lock poisoned"), summary)
 }
 
-/// Checks that the violation is the planted fault's doing, and not a bug that this seed finds anyway.
+/// Checks that the seed passes without the planted fault, so that its violation is not caused by a real bug.
 fn passes_unplanted(arguments: &Arguments, fault: Failpoint, seed: u64) -> Result<(), String> {
     let options = Options { planted: None, ..arguments.options(Some(fault)) };
     match unsuccessful(&run(seed, &options), arguments.tail, options.mode_argument()) {
@@ -82,7 +84,7 @@ fn find_one(arguments: &Arguments, fault: Failpoint) -> Result<bool, String> {
     let (Search { found, others }, summary) = search(arguments, fault, arguments.seeds.clone());
     let others = if others.is_empty() { String::new() } else { format!("; other violations: {others:?}") };
     let Some((seed, violation)) = found else {
-        println!("{fault:?}: NOT found, of {:?}; {summary}{others}", signs(fault));
+        println!("{fault:?}: NOT found, expected one of {:?}; {summary}{others}", signs(fault));
         return Ok(false);
     };
     println!("{fault:?}: found within {} seeds; seed {seed}: {violation}{others}", summary.seeds);
@@ -124,7 +126,7 @@ mod tests {
         assert!(goes_on(&report(1, "PANIC")));
         assert!(goes_on(&report(2, "LIVE")));
         assert!(!goes_on(&report(3, "DET-1")));
-        // Another thread may find it, too.
+        // Another thread may also detect the failpoint.
         assert!(!goes_on(&report(4, "DET-1")));
         assert_eq!(search.found, Some((3, "DET-1: ".to_owned())));
         assert_eq!(search.others, BTreeMap::from([("LIVE", 1), ("PANIC", 1)]));

@@ -15,14 +15,14 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// The shard's main task turns at least so often, as in storaged.
+/// The maximum interval between iterations of the shard's main loop, as in storaged.
 const TURN: Duration = Duration::from_millis(40);
-/// Time between two looks of the flushing thread; longer than in storaged, which saves much time.
+/// The polling interval of the flush thread. It is longer than in storaged, which makes the simulation much faster.
 const FLUSH: Duration = Duration::from_millis(500);
-/// Time between two merges of files; longer than in storaged, too.
+/// The interval between compactions. It is longer than in storaged.
 const MERGE: Duration = Duration::from_secs(10);
 
-/// The error number of a disk that has failed.
+/// The errno that a failed disk returns.
 const EIO: i32 = 5;
 
 /// One run of storaged.
@@ -30,12 +30,12 @@ struct Storaged {
     cluster: Rc<Cluster>,
     process: Process,
     shard: Rc<RefCell<SimShard>>,
-    /// By which consensusd sees that it is alive.
+    /// The status page through which consensusd sees that storaged is alive.
     board: BoardWriter,
     busy: RefCell<BTreeSet<Thread>>,
 }
 
-/// One run of storaged, which lasts until it is killed or ends by itself.
+/// Runs storaged until it is killed or exits.
 pub async fn run(cluster: Rc<Cluster>, process: Process) {
     let node = &cluster.nodes[process.node];
     let mut inheritance = cluster.attach(process.node, Role::Storage);
@@ -83,7 +83,7 @@ impl Storaged {
         }
     }
 
-    /// A write becomes durable later, and a crash before that leaves any part of it.
+    /// Starts a write, which becomes durable after a delay. A crash before then may persist any part of it.
     fn write(self: &Rc<Self>, write: Write) {
         let cluster = &self.cluster;
         let node = &cluster.nodes[self.process.node];
@@ -106,7 +106,7 @@ impl Storaged {
         let node = &cluster.nodes[self.process.node];
         let stall = node.stalled_until.get().saturating_sub(cluster.world.now_ns());
         if stall > 0 {
-            // The disk has stalled since the write began.
+            // The disk stalled after the write started.
             let storaged = Rc::downgrade(self);
             cluster.world.after(stall, move || {
                 if let Some(storaged) = storaged.upgrade() {
@@ -157,7 +157,7 @@ impl Storaged {
         self.busy.borrow_mut().remove(&thread);
     }
 
-    /// Lets it check its own state, and checks what it has found.
+    /// Lets the shard audit its own state, then checks the results.
     fn audit(&self) -> Result<(), Ended> {
         let mut shard = self.shard.borrow_mut();
         while shard.audit()? {}
@@ -174,7 +174,7 @@ impl Storaged {
     }
 }
 
-/// The threads that flush memtables, audit the state and merge files.
+/// Simulates the threads that flush memtables, audit the state and compact tables.
 async fn flush_and_merge(storaged: Rc<Storaged>) {
     let mut since_merge = Duration::ZERO;
     loop {
@@ -195,7 +195,7 @@ async fn flush_and_merge(storaged: Rc<Storaged>) {
     }
 }
 
-/// Whether the supervisor does not restart the node after this error.
+/// Returns whether this exit is fatal, so that the supervisor does not restart the node.
 pub fn is_final(ended: &Ended) -> bool {
     matches!(ended, Ended::Failed(ExitCode::DiskFault | ExitCode::LogDamaged | ExitCode::StateDamaged, _))
 }

@@ -4,11 +4,11 @@ use crate::run::Report;
 use std::fmt;
 use std::time::{Duration, Instant};
 
-/// Sums over reports.
+/// Totals over the reports of many runs.
 #[derive(Clone, Debug)]
 pub struct Summary {
     began: Instant,
-    /// Seeds that were run.
+    /// Number of seeds run.
     pub seeds: u64,
     failures: u64,
     virtual_ns: u128,
@@ -24,7 +24,7 @@ pub struct Summary {
 }
 
 impl Summary {
-    /// An empty summary, whose time starts now.
+    /// Creates an empty summary and starts its timer.
     pub fn new() -> Summary {
         Summary {
             began: Instant::now(),
@@ -59,7 +59,7 @@ impl Summary {
         self.healed_ns.extend(report.healed_ns);
     }
 
-    /// Real time since the start.
+    /// Returns the real time since the start.
     pub fn elapsed(&self) -> Duration {
         self.began.elapsed()
     }
@@ -76,8 +76,7 @@ impl fmt::Display for Summary {
         let seconds = self.virtual_ns / 1_000_000_000;
         write!(
             f,
-            "{} seeds, {} failed; {}.{:02} h simulated in {:.1} s; {} faults, {} elections, {} quarantines, {} operations ({} answered, {} objects undecided), {} \
-             entries, {} steps; healed in {} ms p50, {} ms p99, {} ms at most",
+            "{} seeds, {} failed; {}.{:02} h simulated in {:.1} s; {} faults, {} elections, {} quarantines, {} operations ({} completed, {} objects undecided), {} entries, {} steps; recovered in {} ms p50, {} ms p99, {} ms max",
             self.seeds,
             self.failures,
             seconds / 3600,

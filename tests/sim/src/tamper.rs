@@ -1,7 +1,7 @@
-//! Tampers with replicas while the nemesis makes its faults: edits a file of a tree, or has a state machine differ.
+//! Tampers with replicas while the nemesis injects faults, by editing a tree's file or making a state machine diverge.
 //!
-//! Clients must get no wrong answer by it: an edit fails its checksum, and an odd outcome writes a key that they do not read. One node is spared, so
-//! that a right copy is left.
+//! Tampering must not cause incorrect responses: an edit fails its checksum, and a divergence writes a key that clients
+//! do not read. One node is never tampered with, so that a correct replica remains.
 
 use crate::cluster::Cluster;
 use crate::nemesis;
@@ -20,28 +20,29 @@ use std::rc::Rc;
 use std::time::Duration;
 
 const MS: u64 = 1_000_000;
-/// Time between two faults, on average.
+/// Mean time between faults.
 const GAP_MS: u64 = 5_000;
-/// How long followers are down at most while their leader differs, on average.
+/// Mean time limit for keeping followers down while their leader has diverged.
 const DOWN_MS: u64 = 12_000;
-/// Time between two looks at that leader's log.
+/// The polling interval for the diverged leader's log.
 const LOOK: Duration = Duration::from_millis(500);
-/// So many members may be unsound at once: of three, more than the cluster heals by itself.
+/// Maximum number of members that are damaged or diverged at the same time. With three members, this is more than the
+/// cluster can repair automatically.
 const UNSOUND_MAX: usize = 2;
 
-/// What was done to a node. A tree is named by its group and its number.
+/// The tampering that was applied to a node. A tree is identified by its group and number.
 #[derive(Clone, Default)]
 pub struct Tampered {
-    /// Trees that were edited, with the file.
+    /// The edited trees, each with the edited file.
     pub edited: BTreeMap<(GroupId, u64), PathBuf>,
-    /// Trees that have differed, or were asked to.
+    /// The trees that have diverged or are set to diverge.
     pub odd: BTreeSet<(GroupId, u64)>,
     /// Whether the operator has ordered a rebuild.
     pub has_order: bool,
 }
 
-/// Whether a node runs, none of its replicas is in quarantine, and none uses an edited table. Files of values may have edits in parts that nobody
-/// reads any more.
+/// Returns whether a node is running and none of its replicas is quarantined or uses an edited table. Value files are
+/// ignored, because an edit may be in a part that is no longer read.
 pub fn is_intact(node: &Node) -> bool {
     let Some(store) = node.store() else {
         return false;
@@ -55,7 +56,8 @@ pub fn is_intact(node: &Node) -> bool {
     })
 }
 
-/// The entry from which on a node's data differs. The outer `None`: that cannot be told now.
+/// Returns the index of the entry at which a node's data diverged, `Some(None)` if it has not diverged, or `None` if
+/// that cannot be determined now.
 pub fn odd_since(node: &Node) -> Option<Option<u64>> {
     node.store()?.odd_since(FIRST_DATA_GROUP).ok()
 }
@@ -64,14 +66,14 @@ fn is_sound(node: &Node) -> bool {
     is_intact(node) && odd_since(node) == Some(None)
 }
 
-/// The last entry that a node has purged from the log of its data.
+/// Returns the last entry that a node has purged from the data group's log.
 fn purged(node: &Node) -> Option<LogPosition> {
     let shard = node.shard.borrow().clone()?;
     let shard = shard.borrow();
     shard.log().index.groups.get(&FIRST_DATA_GROUP)?.purged
 }
 
-/// Makes faults for the time that the plan gives.
+/// Injects faults for the duration given by the plan.
 pub async fn run(cluster: Rc<Cluster>, seed: u64) {
     let Some(honest) = cluster.plan.honest else {
         return;
@@ -97,7 +99,7 @@ struct Tamperer {
 }
 
 impl Tamperer {
-    /// `None`: no fault took place.
+    /// Injects one fault. Returns `None` if that was not possible.
     fn strike(&mut self) -> Option<()> {
         let cluster = self.cluster.clone();
         let members = cluster.members();
@@ -111,7 +113,7 @@ impl Tamperer {
         let any = *sound.get(self.rng.index(sound.len()))?;
         let node = leader.filter(|_| self.rng.chance(500)).unwrap_or(any);
         let odd = *self.rng.pick(&[OddOutcome::Leaf, OddOutcome::Pair]);
-        // Two replicas that differ in the same way would rightly outvote a third.
+        // Two replicas that diverge in the same way would legitimately outvote a third.
         let is_right = |node: &usize| odd_since(&cluster.nodes[*node]) == Some(None);
         match self.rng.below(4) {
             0 if members.iter().all(is_right) => self.make_odd(node, odd),
@@ -125,7 +127,7 @@ impl Tamperer {
         let node = &cluster.nodes[number];
         let store = node.store()?;
         let status = store.inspect(group).filter(|it| it.chain.is_some())?;
-        let note = || format!("fault: odd outcome ({odd:?}) at node{}", number + 1);
+        let note = || format!("fault: divergence ({odd:?}) at node{}", number + 1);
         cluster.world.note(note);
         node.tampered.borrow_mut().odd.insert((group, status.tree));
         cluster.needs_seal.set(odd == OddOutcome::Pair);
@@ -133,7 +135,8 @@ impl Tamperer {
         Some(())
     }
 
-    /// TL-3: the leader differs, and a minority is down until it needs that leader's snapshot. Together they are a majority.
+    /// TL-3: makes the leader diverge, and keeps a minority down until it needs the leader's snapshot. Together they
+    /// then form a diverged majority.
     fn spread(&mut self, leader: usize, odd: OddOutcome, members: &[usize]) -> Option<()> {
         let cluster = self.cluster.clone();
         let applied = cluster.nodes[leader].store()?.applied(FIRST_DATA_GROUP)?;
@@ -157,7 +160,7 @@ impl Tamperer {
         Some(())
     }
 
-    /// Changes one byte of a file, in half of the cases while storaged is down.
+    /// Changes one byte of a file. Half of the time, storaged is down during the edit.
     fn edit(&mut self, number: usize) -> Option<()> {
         let cluster = self.cluster.clone();
         let node = &cluster.nodes[number];
@@ -168,16 +171,16 @@ impl Tamperer {
         if !store.survives_damage(group) || node.tampered.borrow().edited.contains_key(&tree) {
             return None;
         }
-        // Many runs write too little for a table.
+        // Flush first, because many runs write too little data to create a table.
         store.flush(group).ok()?;
         let file = self.rng.pick(&store.tree_files(group)).clone();
         drop(store);
         let is_down = self.rng.chance(500) && cluster.kill_and_restart(number, Role::Storage);
-        let at = flip_bit(&file, &mut self.rng).expect("a file of the tree");
+        let at = flip_bit(&file, &mut self.rng).expect("failed to edit a file of the tree");
         cluster.world.note(|| {
             let name = file.strip_prefix(&node.first_config.server.data_dir);
             let name = name.unwrap_or(&file).display();
-            let when = if is_down { "is down" } else { "runs" };
+            let when = if is_down { "is down" } else { "is running" };
             let node = number + 1;
             format!("fault: byte {at} of {name} is edited while storaged of node{node} {when}")
         });
@@ -186,7 +189,7 @@ impl Tamperer {
     }
 }
 
-/// Returns the offset of the byte.
+/// Flips a random bit in a file and returns its byte offset.
 fn flip_bit(path: &Path, rng: &mut Random) -> io::Result<u64> {
     let file = File::options().read(true).write(true).open(path)?;
     let changed = || file.metadata().map(|it| (it.ctime(), it.ctime_nsec()));
@@ -194,7 +197,8 @@ fn flip_bit(path: &Path, rng: &mut Random) -> io::Result<u64> {
     let mut byte = [0];
     file.read_exact_at(&mut byte, at)?;
     byte[0] ^= 1 << rng.below(8);
-    // The scrub goes by the file's time of change. That is real time, and may not have ticked since the file was written.
+    // The scrub relies on the file's ctime. That uses the real clock, which may not have ticked since the file was
+    // written, so retry until it changes.
     loop {
         file.write_all_at(&byte, at)?;
         if changed()? != before {

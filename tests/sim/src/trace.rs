@@ -3,7 +3,7 @@
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
 
-/// Number of last events that are kept.
+/// Number of recent events to retain.
 const TAIL: usize = 400;
 
 /// The digest so far, and the last events.
@@ -14,12 +14,12 @@ pub struct Trace {
 }
 
 impl Trace {
-    /// An empty trace.
+    /// Creates an empty trace.
     pub fn new() -> Trace {
         Trace { digest: Cell::new(0xCBF2_9CE4_8422_2325), tail: RefCell::default(), is_printed: Cell::new(false) }
     }
 
-    /// Prints events as they come, from now on.
+    /// Enables printing of events as they occur.
     pub fn print_events(&self) {
         self.is_printed.set(true);
     }
@@ -35,7 +35,7 @@ impl Trace {
         self.mix(xxhash_rust::xxh3::xxh3_64(bytes));
     }
 
-    /// Adds an event to digest and tail.
+    /// Adds an event to the digest and the tail.
     pub fn note(&self, ns: u64, what: impl FnOnce() -> String) {
         let what = what();
         self.mix(ns);
@@ -50,12 +50,12 @@ impl Trace {
         tail.push_back((ns, what));
     }
 
-    /// The digest so far.
+    /// Returns the current digest.
     pub fn digest(&self) -> u64 {
         self.digest.get()
     }
 
-    /// The last `count` events, a line each.
+    /// Returns the last `count` events, one per line.
     pub fn tail(&self, count: usize) -> String {
         let tail = self.tail.borrow();
         let skip = tail.len().saturating_sub(count);
@@ -89,8 +89,8 @@ fn line(ns: u64, what: &str) -> String {
     format!("{:>5}.{:06} {what}", us / 1_000_000, us % 1_000_000)
 }
 
-/// Prints an event at once.
-#[expect(clippy::print_stdout, reason = "asked for on the command line")]
+/// Prints an event immediately.
+#[expect(clippy::print_stdout, reason = "the output was requested on the command line")]
 pub fn print(ns: u64, what: &str) {
     println!("{}", line(ns, what));
 }

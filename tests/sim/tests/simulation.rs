@@ -1,10 +1,10 @@
-//! Simulated clusters violate no invariant, and each planted fault is detected by its recorded seed.
+//! Tests that simulated clusters violate no invariant, and that each planted fault is detected by its recorded seed.
 
 use libtest_mimic::{Arguments, Failed, Trial};
 use std::collections::BTreeSet;
 use std::process::{Command, Stdio};
 
-/// Runs the simulation on one thread, because other tests run beside it. Returns what it has printed.
+/// Runs the simulator and returns its output. It uses one thread, because other tests run concurrently.
 fn output_of(arguments: &[&str]) -> Result<String, Failed> {
     let mut command = Command::new(env!("CARGO_BIN_EXE_mareedb-sim"));
     command.args(["--jobs", "1", "--dir"]).arg(std::env::temp_dir());
@@ -26,22 +26,22 @@ fn digests(seeds: &str) -> Result<Vec<String>, Failed> {
     Ok(printed.lines().filter_map(|line| Some(line.split_once(": digest ")?.1.to_owned())).collect())
 }
 
-/// The first seeds have three and five nodes, few and many faults. Each runs after the others in one thread, in which
-/// they may have left something behind, and in a process of its own.
+/// Runs each seed twice: after other seeds on the same thread, where state could leak between runs, and in its own
+/// process. These seeds cover three and five nodes, with few and many faults.
 fn a_run_depends_on_its_seed_alone() -> Result<(), Failed> {
     let together = digests("0..4")?;
     let digests_only: BTreeSet<&str> = together.iter().filter_map(|run| run.split(',').next()).collect();
-    assert_eq!(digests_only.len(), 4, "different seeds give different runs: {together:?}");
+    assert_eq!(digests_only.len(), 4, "different seeds should produce different runs: {together:?}");
     for (seed, run) in together.iter().enumerate() {
         assert_eq!(&digests(&seed.to_string())?[0], run, "seed {seed}");
-        let entries: u64 = run.rsplit(' ').nth(1).expect("a number of entries").parse()?;
-        assert!(entries > 20, "seed {seed}: hardly anything happened");
+        let entries: u64 = run.rsplit(' ').nth(1).expect("the line should contain an entry count").parse()?;
+        assert!(entries > 20, "seed {seed}: too few entries were committed");
     }
     Ok(())
 }
 
 fn no_seed_breaks_a_promise() -> Result<(), Failed> {
-    // The test above runs the seeds before these.
+    // `a_run_depends_on_its_seed_alone` covers seeds 0..4.
     simulate(&["--seeds", "4..12"])
 }
 
@@ -55,7 +55,7 @@ fn no_split_or_move_breaks_a_promise() -> Result<(), Failed> {
 }
 
 fn planted_fault_is_detected(fault: &str, seed: &str) -> Result<(), Failed> {
-    // Printed first, so that it is also shown when the run exceeds its time limit.
+    // Print the hint first, so that it also appears if the run exceeds its time limit.
     eprintln!("Any change to a daemon can change what a seed does. To search for a new one, run:");
     eprintln!("    ./test --sim --planted {fault} --record");
     simulate(&["--planted", fault, "--seeds", seed])
@@ -66,7 +66,7 @@ fn main() {
     let mut trials = vec![
         Trial::test("a_run_depends_on_its_seed_alone", a_run_depends_on_its_seed_alone),
         Trial::test("no_seed_breaks_a_promise", no_seed_breaks_a_promise),
-        Trial::test("no_liar_breaks_a_promise", no_liar_breaks_a_promise),
+        Trial::test("no_byzantine_node_breaks_a_promise", no_liar_breaks_a_promise),
         Trial::test("no_split_or_move_breaks_a_promise", no_split_or_move_breaks_a_promise),
     ];
     for line in include_str!("../planted-seeds.txt").lines() {

@@ -1,9 +1,12 @@
-//! Banks: money is neither made nor lost, and no account is overdrawn (TXN-1).
+//! Bank checker: money is neither created nor lost, and no account is overdrawn (TXN-1).
 //!
-//! For each bank, a read shows exactly the accounts that were opened, with the sum that they were opened with, and none is negative. This holds for
-//! stale reads, too, since each shows one revision. In each account a linearizable read also has every transfer that was acknowledged before it began,
-//! one with `max_staleness_ms` those of so much earlier (LIN-4), and no read has one that failed or began after it ended: these limit each balance from both sides. A read that began before the opening was
-//! acknowledged may find nothing.
+//! A read of a bank must return exactly the accounts that were opened, with the opening total and no negative balance.
+//! This also applies to stale reads, because each read observes a single revision. A read that started before the
+//! opening was acknowledged may return no accounts.
+//!
+//! The transfers also give each balance a lower and an upper bound. A linearizable read must reflect every transfer
+//! that was acknowledged before the read started, and `max_staleness_ms` moves that cutoff back by the given time
+//! (LIN-4). No read may reflect a transfer that failed or that started after the read ended.
 
 use super::sweep::Sums;
 use crate::{Answer, Call, History, Object, Operation, Outcome, Report};
@@ -12,7 +15,8 @@ use std::collections::{BTreeMap, HashMap};
 /// The name of this checker.
 pub const NAME: &str = "bank";
 
-/// Transfers in and out of an account, as pairs of a time and an amount: those that must have been applied by then, and those that can have been.
+/// Transfers into and out of an account, as (time, amount) pairs. A `must_*` transfer has definitely been applied by
+/// that time, and a `can_*` transfer may have been.
 #[derive(Default)]
 struct Flows {
     must_in: Vec<(u64, i128)>,
@@ -89,7 +93,7 @@ fn check_bank(object: Object<'_>, operations: &[&Operation], report: &mut Report
         })
         .collect();
     if let Some(name) = flows.keys().next() {
-        return report.undecided(object, format!("a transfer names '{name}', which was never opened"));
+        return report.undecided(object, format!("a transfer uses account '{name}', which was never opened"));
     }
     for operation in operations {
         if let (Call::BankRead { consistency, .. }, Outcome::Ok(Answer::Accounts { balances })) =
@@ -111,15 +115,15 @@ fn never_opened(object: Object<'_>, operations: &[&Operation], report: &mut Repo
     });
     match (attempt, found) {
         (Some(attempt), Some(found)) => {
-            let why = "there are accounts, and opening the bank failed";
+            let why = "accounts exist although opening the bank failed";
             report.violate("dirty read", object, why, &[found, attempt]);
         }
-        (None, Some(_)) => report.undecided(object, "nobody opened the bank in this history"),
+        (None, Some(_)) => report.undecided(object, "the bank is never opened in this history"),
         (_, None) => {}
     }
 }
 
-/// Checks the accounts, their sum, and the limits of each balance.
+/// Checks the set of accounts, their total, and the bounds of each balance.
 fn check_read(
     object: Object<'_>,
     (operation, balances, shown_until): (&Operation, &BTreeMap<String, i64>, Option<u64>),
@@ -132,18 +136,18 @@ fn check_read(
         return;
     }
     if !balances.keys().map(String::as_str).eq(accounts.keys().copied()) {
-        let why = "the accounts that are there are not those that were opened";
+        let why = "the accounts read differ from the accounts opened";
         return report.violate("wrong accounts", object, why, &[operation, open]);
     }
     let expected: i128 = accounts.values().map(|account| account.opened_with).sum();
     let total: i128 = balances.values().map(|balance| i128::from(*balance)).sum();
     if total != expected {
-        let why = format!("all accounts together hold {total}, and were opened with {expected}");
+        let why = format!("the balances add up to {total}, but the opening total was {expected}");
         return report.violate("wrong total", object, why, &[operation, open]);
     }
     for (name, balance) in balances {
         if *balance < 0 {
-            let why = format!("'{name}' holds {balance}");
+            let why = format!("'{name}' has a balance of {balance}");
             report.violate("negative balance", object, why, &[operation]);
         }
         let account = &accounts[name.as_str()];
@@ -154,8 +158,7 @@ fn check_read(
         let most = account.opened_with + account.can_in.until(end) - account.must_out.before(began);
         if balance < least || balance > most {
             let why = format!(
-                "'{name}' holds {balance}; with the transfers acknowledged before and those begun by then it holds at least \
-                 {least} and at most {most}: one was lost, done twice, or done although it failed"
+                "'{name}' has a balance of {balance}, but the acknowledged and started transfers allow only {least} to {most}: a transfer was lost, applied twice, or applied although it failed"
             );
             report.violate("wrong balance", object, why, &[operation]);
         }

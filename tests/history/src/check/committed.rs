@@ -1,12 +1,16 @@
-//! Stale reads, and reads at a revision, show committed state only (LIN-2).
+//! Checks that stale reads and reads at a revision return only committed state (LIN-2).
 //!
-//! For each key, the value of such a read was written by an operation that did not fail and had begun before the read ended. A read at a revision
-//! shows no newer version, and the newest known one up to that revision. A version is known from the answer to its write, or from any read that
-//! showed it, since a key has the same value at a revision for ever (LIN-3). The read may show nothing instead only after a deletion whose answer
-//! had no revision, if that began before the read ended and can be later than all reads that showed the version. That two reads never show
-//! different values at one revision is checked by [`revisions`](super::revisions); stale reads of sets, counters and banks are checked with these.
+//! The value that such a read returns must come from a write that did not fail and that started before the read ended.
+//! A read at a revision must return the newest known version up to that revision, and never a later one. A version is
+//! known from the response to its write or from any read that returned it, because a key's value at a revision never
+//! changes (LIN-3). The read may instead find the key absent only if a delete with an unknown revision started before
+//! the read ended and can be ordered after all reads that returned the version.
 //!
-//! Not checked, because the API does not promise it: that the stale reads of one client never go back. They may be answered by different nodes.
+//! [`revisions`](super::revisions) checks that two reads never return different values at the same revision. The set,
+//! counter and bank checkers cover the stale reads of their own objects.
+//!
+//! A client's stale reads are not checked for monotonicity. The API does not guarantee it, because different nodes may
+//! serve them.
 
 use super::source::{may_have_written, source};
 use crate::{Answer, Call, Consistency, History, Object, Operation, Outcome, Report};
@@ -30,19 +34,20 @@ pub fn check(history: &History) -> Report {
 /// A known version of a key, or a known deletion.
 struct Version<'a> {
     revision: u64,
-    /// The latest revision at which it is known to have been the newest version.
+    /// The latest revision at which this version is known to have been current.
     until: u64,
-    /// The operation that it is known from.
+    /// The operation that wrote or returned this version.
     operation: &'a Operation,
 }
 
 impl Version<'_> {
-    /// The version that an operation wrote or showed, if its answer had the revision.
+    /// Returns the version that an operation wrote or read, if its response included the revision.
     fn of(operation: &Operation) -> Option<Version<'_>> {
         let (revision, until) = match (&operation.call, &operation.outcome) {
             (Call::Get { consistency, .. }, Outcome::Ok(Answer::Value { revision: Some(revision), .. })) => {
                 match consistency {
-                    // A read that shows a newer version than it asked for is a violation, and no evidence.
+                    // A read that returns a version newer than the requested revision is a violation, so it is not used
+                    // as evidence.
                     Consistency::At(at) if at < revision => return None,
                     Consistency::At(at) => (*revision, *at),
                     _ => (*revision, *revision),
@@ -58,7 +63,8 @@ impl Version<'_> {
     }
 }
 
-/// All known versions of a key, by revision, each once: from its write if that is known, otherwise from a read.
+/// Returns the known versions of a key, sorted by revision and deduplicated. A version refers to its write if that is
+/// known, and otherwise to a read.
 fn versions<'a>(operations: &[&'a Operation]) -> Vec<Version<'a>> {
     let mut known: Vec<Version<'_>> = operations.iter().filter_map(|operation| Version::of(operation)).collect();
     known.sort_by_key(|known| (known.revision, known.operation.call.is_read()));
@@ -72,7 +78,7 @@ fn versions<'a>(operations: &[&'a Operation]) -> Vec<Version<'a>> {
     known
 }
 
-/// When the first deletion without a known revision began.
+/// Returns the start time of the first delete whose revision is unknown.
 fn unnumbered_deletion(operations: &[&Operation]) -> Option<u64> {
     let unnumbered = operations.iter().filter(|operation| {
         matches!(operation.call, Call::Delete { .. })
@@ -97,7 +103,7 @@ fn check_key(object: Object<'_>, operations: &[&Operation], report: &mut Report)
         }
         report.operations += 1;
         if let Some(text) = value {
-            // A value that can have been written by some time can have been by any later one.
+            // A value that may have been written by a given time may also have been written by any later time.
             let end = operation.end_ns.unwrap_or(u64::MAX);
             if known.get(text.as_str()).is_none_or(|&since| since > end) {
                 match source(text, operation, operations) {
@@ -118,7 +124,7 @@ fn check_key(object: Object<'_>, operations: &[&Operation], report: &mut Report)
     }
 }
 
-/// Whether an acknowledged operation certainly changed the key.
+/// Returns whether the operation was acknowledged and definitely changed the key.
 fn has_changed(operation: &Operation) -> bool {
     match &operation.outcome {
         Outcome::Ok(Answer::Deleted { deleted, .. }) => *deleted,
@@ -127,7 +133,7 @@ fn has_changed(operation: &Operation) -> bool {
     }
 }
 
-/// Checks that a read at a revision shows the newest version up to it.
+/// Checks that a read at a revision returns the newest version up to that revision.
 fn check_read_at(
     object: Object<'_>,
     (read, at, shown): (&Operation, u64, Option<u64>),
@@ -138,7 +144,7 @@ fn check_read_at(
     if let Some(shown) = shown
         && shown > at
     {
-        let why = format!("read at revision {at}, it shows revision {shown}");
+        let why = format!("a read at revision {at} returned revision {shown}");
         return report.violate("read of the future", object, why, &[read]);
     }
     let until = versions.partition_point(|known| known.revision <= at);
@@ -157,12 +163,12 @@ fn check_read_at(
     if missed {
         let what = shown.map_or("nothing".to_owned(), |shown| format!("revision {shown}"));
         let why = format!(
-            "read at revision {at}, it shows {what} and misses what was written at revision {}",
+            "a read at revision {at} returned {what} and missed the write at revision {}",
             newest.revision
         );
         report.violate("missed write", object, why, &[read, newest.operation]);
     } else if deleted && shown == Some(newest.revision) {
-        let why = format!("it shows a value at revision {}, which is a deletion", newest.revision);
+        let why = format!("the read returned a value at revision {}, which is a deletion", newest.revision);
         report.violate("deleted value", object, why, &[read, newest.operation]);
     }
 }

@@ -1,11 +1,12 @@
-//! Counters: every increment is applied exactly once (ONCE-1).
+//! Counter checker: every increment is applied exactly once (ONCE-1).
 //!
-//! For each counter, a read shows at least all increments that were acknowledged before it began, and at least the value of any read that ended before
-//! it began; at most all increments that began before it ended, without those that failed. The new value in the answer to an increment has the same
-//! bounds, and two acknowledged increments never make the same step. So after all clients are done: acknowledged ≤ value ≤ acknowledged + unknown. A
-//! read with `max_staleness_ms` has the lower bound of so much earlier (LIN-4), a stale one has none.
+//! A read must include all increments that were acknowledged before it started, and must not return less than any read
+//! that ended before it started. It may include only increments that started before it ended and did not fail. The
+//! value in the response to an increment has the same bounds, and two acknowledged increments never cover the same
+//! range of values. Once all clients have finished, acknowledged ≤ value ≤ acknowledged + unknown. For a read with
+//! `max_staleness_ms`, the cutoff of the lower bound moves back by that time (LIN-4). A stale read has no lower bound.
 //!
-//! What it can miss: an increment that failed and was applied all the same, if others have an unknown outcome.
+//! The checker can miss a failed increment that was applied anyway, if other increments have an unknown outcome.
 
 use super::sweep::Sums;
 use crate::{Answer, Call, History, Object, Operation, Outcome, Report};
@@ -13,13 +14,13 @@ use crate::{Answer, Call, History, Object, Operation, Outcome, Report};
 /// The name of this checker.
 pub const NAME: &str = "counter";
 
-/// A value of the counter in the answer to an operation.
+/// A counter value in the response to an operation.
 struct Observation<'a> {
     operation: &'a Operation,
     value: u64,
-    /// The part of it that the operation itself has added.
+    /// The amount that the operation itself added to `value`.
     own: u64,
-    /// It has what there was at this moment. `None`: it may be of any earlier one.
+    /// The value must reflect all writes acknowledged before this time. It may be arbitrarily stale if this is `None`.
     shown_until: Option<u64>,
 }
 
@@ -77,25 +78,24 @@ fn check_counter(object: Object<'_>, operations: &[&Operation], report: &mut Rep
     check_steps(object, &mut observations, report);
 }
 
-/// Checks a value against the increments that must and that can have been applied.
+/// Checks a value against the increments that must have been applied and those that may have been.
 fn check_bounds(object: Object<'_>, observation: &Observation<'_>, must: &Sums, can: &Sums, report: &mut Report) {
     let operation = observation.operation;
     let value = i128::from(observation.value);
     let least = observation.shown_until.map_or(0, |moment| must.before(moment) + i128::from(observation.own));
     let most = can.until(operation.end_ns.unwrap_or(u64::MAX));
     if value < least {
-        let why = format!("the counter was at {value}, and increments by {least} were acknowledged");
+        let why = format!("the counter was at {value}, but the acknowledged increments add up to {least}");
         report.violate("lost increment", object, why, &[operation]);
     } else if value > most {
         let why = format!(
-            "the counter was at {value}, and all increments that can have counted come to {most}: one counted twice, or \
-             although it failed"
+            "the counter was at {value}, but the increments that may have been applied add up to {most}: an increment was applied twice, or applied although it failed"
         );
         report.violate("counted too often", object, why, &[operation]);
     }
 }
 
-/// Checks that no operation shows less than one that had ended at the moment that it must show.
+/// Checks that no operation observes a smaller value than an operation that ended before its freshness cutoff.
 fn check_order(object: Object<'_>, observations: &[Observation<'_>], report: &mut Report) {
     let mut by_end: Vec<&Observation<'_>> = observations.iter().collect();
     by_end.sort_by_key(|observation| observation.operation.end_ns);
@@ -117,14 +117,14 @@ fn check_order(object: Object<'_>, observations: &[Observation<'_>], report: &mu
                 "the counter was at {} and later at {}{}",
                 earlier.value,
                 observation.value,
-                if observation.own > 0 { format!(", after another {}", observation.own) } else { String::new() }
+                if observation.own > 0 { format!(", after a further increment of {}", observation.own) } else { String::new() }
             );
             report.violate("went backwards", object, why, &[earlier.operation, observation.operation]);
         }
     }
 }
 
-/// Checks that no two increments made the same step.
+/// Checks that no two increments cover overlapping ranges of values.
 fn check_steps(object: Object<'_>, observations: &mut Vec<Observation<'_>>, report: &mut Report) {
     observations.retain(|observation| observation.own > 0);
     observations.sort_by_key(|observation| observation.value);

@@ -1,6 +1,8 @@
-//! What watches were told: each change once, in order, with its whole transaction and the value before; and none after progress has passed it.
+//! Watch checker: each change is delivered once and in order, with its whole transaction and its previous value. No
+//! change arrives after a progress notification has passed its revision.
 //!
-//! What happened is known from acknowledged writes, from lists, and from what any other watch was told.
+//! The expected changes are derived from acknowledged writes, from list results, and from the events of all other
+//! watches.
 
 use crate::Report;
 use std::collections::BTreeMap;
@@ -8,29 +10,29 @@ use std::collections::BTreeMap;
 /// The name of this checker.
 pub const NAME: &str = "events";
 
-/// The change of a key.
+/// A change to a key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Change {
-    /// Its revision.
+    /// The revision of the change.
     pub revision: u64,
     /// The key.
     pub key: Vec<u8>,
-    /// `None`: a deletion.
+    /// The new value, or `None` for a deletion.
     pub value: Option<Vec<u8>>,
-    /// The revision of the version before, as a watch was told; `None`: the key was absent.
+    /// The revision of the previous version as reported to a watch, or `None` if the key was absent.
     pub previous: Option<u64>,
 }
 
-/// One watch, over all its connections.
+/// The events of one watch, across all its reconnections.
 #[derive(Clone, Debug, Default)]
 pub struct Watch {
-    /// Its name in reports.
+    /// The name of the watch in reports.
     pub name: String,
-    /// It is for the keys that begin with one of these.
+    /// The watched key prefixes.
     pub prefixes: Vec<Vec<u8>>,
-    /// It is for the changes after this revision.
+    /// The watch covers changes after this revision.
     pub from: u64,
-    /// What it was told: the revision up to which that was all, and changes.
+    /// The received messages, each with its progress revision and its changes.
     pub messages: Vec<(u64, Vec<Change>)>,
 }
 
@@ -39,18 +41,18 @@ impl Watch {
         self.prefixes.iter().any(|prefix| key.starts_with(prefix))
     }
 
-    /// The revision up to which it knows all.
+    /// Returns the revision up to which the watch has received all changes.
     pub fn told(&self) -> u64 {
         self.messages.iter().map(|(revision, _)| *revision).fold(self.from, u64::max)
     }
 
-    /// All its changes.
+    /// Returns all changes that the watch has received.
     pub fn changes(&self) -> impl Iterator<Item = &Change> {
         self.messages.iter().flat_map(|(_, changes)| changes)
     }
 }
 
-/// All changes that anybody knows of, with their values.
+/// All known changes, as a map from revision and key to value.
 type Known<'a> = BTreeMap<(u64, &'a [u8]), &'a Option<Vec<u8>>>;
 
 /// Checks watches against each other, and against writes that are known to have happened.
@@ -85,7 +87,7 @@ fn check_one(watch: &Watch, known: &Known<'_>) -> Result<(), (&'static str, Stri
             }
             // WATCH-3
             if change.revision <= told {
-                return Err(("event after its progress", format!("{} after all up to {told}", at(this))));
+                return Err(("event after its progress", format!("{} after progress up to revision {told}", at(this))));
             }
             // WATCH-1, WATCH-2
             match due.next() {
@@ -102,7 +104,7 @@ fn check_one(watch: &Watch, known: &Known<'_>) -> Result<(), (&'static str, Stri
                 Some(expected) if expected != change.previous => {
                     return Err((
                         "wrong previous value",
-                        format!("{}: {:?}, not {expected:?}", at(this), change.previous),
+                        format!("{}: got {:?}, expected {expected:?}", at(this), change.previous),
                     ));
                 }
                 None if change.previous > Some(watch.from) => {
@@ -117,7 +119,7 @@ fn check_one(watch: &Watch, known: &Known<'_>) -> Result<(), (&'static str, Stri
         }
         told = *revision;
         if let Some((next, _)) = due.peek().filter(|((revision, _), _)| *revision <= told.max(last.0)) {
-            return Err(("event missing", format!("{}, though all up to {} was told", at(**next), told.max(last.0))));
+            return Err(("event missing", format!("{}, although the watch had reached revision {}", at(**next), told.max(last.0))));
         }
     }
     Ok(())
@@ -147,10 +149,10 @@ mod tests {
             check(&[watch], &writes).violations.pop().map(|it| it.anomaly).unwrap_or_default()
         };
         assert_eq!(found(&|_| {}), "");
-        assert_eq!(found(&|all| drop(all[0].1.pop())), "event missing", "half a transaction");
+        assert_eq!(found(&|all| drop(all[0].1.pop())), "event missing", "a partial transaction");
         assert_eq!(found(&|all| drop(all.remove(0))), "event missing");
         assert_eq!(found(&|all| all.push(all[2].clone())), "event twice or out of order");
-        assert_eq!(found(&|all| all[1].0 = 4), "event missing", "progress before its events");
+        assert_eq!(found(&|all| all[1].0 = 4), "event missing", "progress reported before its events");
         assert_eq!(found(&|all| all[1].0 = 1), "progress goes back");
         assert_eq!(found(&|all| all[1].1.push(change(3, "b", None))), "unwanted event");
         assert_eq!(found(&|all| all[2].1[0].value = None), "event that others saw otherwise");

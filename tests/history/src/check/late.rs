@@ -1,8 +1,8 @@
-//! A write whose client has given up takes effect within [`ALLOWED_NS`] or never (ONCE-2).
+//! Checks that a write abandoned by its client takes effect within [`ALLOWED_NS`] or never (ONCE-2).
 //!
-//! Writes of a key are applied in the order of their revisions. So a write of unknown outcome took effect late if a read shows it with a higher
-//! revision than that of a write that began long after the first one was given up. A read may show it at any time: while there is no quorum it can
-//! wait in a log, and later writes come after it.
+//! Writes to a key are applied in revision order. A write with an unknown outcome is therefore late if a read returns
+//! it with a higher revision than a write that started long after it was abandoned. The time of the read is irrelevant:
+//! without a quorum the write can wait in a log, and later writes are still ordered after it.
 
 use super::source::{may_have_written, written};
 use crate::{Answer, History, Object, Operation, Outcome, Report};
@@ -11,10 +11,10 @@ use std::collections::HashMap;
 /// The name of this checker.
 pub const NAME: &str = "late";
 
-/// Time after its client has given up in which a write may still take effect, in ns. The database promises 4 s.
+/// How long a write may still take effect after its client abandoned it, in ns. The database guarantees 4 s.
 pub const ALLOWED_NS: u64 = 5_000_000_000;
 
-/// Checks when writes of unknown outcome were carried out.
+/// Checks that no write with an unknown outcome was applied late.
 pub fn check(history: &History) -> Report {
     let mut report = Report::new(NAME);
     for (object, operations) in &history.by_object() {
@@ -34,7 +34,7 @@ fn check_key(object: Object<'_>, operations: &[&Operation], report: &mut Report)
             writers.entry(value).or_default().push(operation);
         }
     }
-    // Later writes, the latest first, each with the lowest revision of all that began no earlier.
+    // Writes in reverse start order, each with the lowest revision among the writes that started no earlier.
     let mut later: Vec<(u64, u64, &Operation)> = Vec::new();
     for operation in operations.iter().rev() {
         let Some(revision) = operation.write_revision() else {
@@ -51,7 +51,7 @@ fn check_key(object: Object<'_>, operations: &[&Operation], report: &mut Report)
         let Outcome::Ok(Answer::Value { value: Some(value), revision: Some(revision) }) = &read.outcome else {
             continue;
         };
-        // If several operations write the same value, it is unknown which one the read shows.
+        // If several operations write the same value, the read cannot be attributed to one of them.
         let Some([write]) = writers.get(value.as_str()).map(Vec::as_slice) else {
             continue;
         };
@@ -65,11 +65,11 @@ fn check_key(object: Object<'_>, operations: &[&Operation], report: &mut Report)
         };
         if lowest < *revision {
             let why = format!(
-                "its client had given up at {end_ns} ns, and it took effect at revision {revision}, over revision {lowest} that began at {} ns",
+                "the client abandoned the write at {end_ns} ns, but it took effect at revision {revision}, after the write at revision {lowest} that started at {} ns",
                 newer.start_ns
             );
             report.violate("late write", object, why, &[write, newer, read]);
-            // Reported once, however many reads show it.
+            // Report the write once, even if several reads return it.
             writers.remove(value.as_str());
         }
     }

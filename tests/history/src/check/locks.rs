@@ -1,61 +1,61 @@
-//! What holders of a lock did: no two were sure to hold it at once, tokens grow, and nothing was written under an older token after a newer one.
-//! And no key ended before its TTL.
+//! Lock checker: no two clients are certain to hold a lock at the same time, fencing tokens increase, and no write with
+//! an older token follows a write with a newer one. It also checks that no key expires before its TTL.
 
 use crate::Report;
 
 /// The name of this checker.
 pub const NAME: &str = "locks";
 
-/// One time that a client held the lock. Times are in ns, by one clock.
+/// A period in which a client held the lock. All times are in ns on the same clock.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Hold {
-    /// Its fencing token.
+    /// The fencing token.
     pub token: u64,
-    /// When it learnt that it holds the lock.
+    /// The time at which the client learnt that it had acquired the lock.
     pub from_ns: u64,
-    /// The last time at which it was sure of that; `None`: never.
+    /// The last time at which the client was certain that it held the lock, or `None` if it never was.
     pub sure_ns: Option<u64>,
-    /// The revisions of its writes that the lock has fenced, and that took effect.
+    /// The revisions of the client's fenced writes that took effect.
     pub writes: Vec<u64>,
 }
 
-/// A key that was seen to have expired.
+/// An observed expiry of a key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct End {
     /// The key.
     pub key: String,
-    /// When its put was sent, with its TTL added.
+    /// The time at which the put was sent, plus the TTL.
     pub not_before_ns: u64,
-    /// When somebody learnt of its end.
+    /// The time at which a client observed the expiry.
     pub seen_ns: u64,
 }
 
-/// Checks the holds of one lock, and ends of keys.
+/// Checks the holding periods of one lock, and key expiries.
 pub fn check(holds: &[Hold], ends: &[End]) -> Report {
     let mut report = Report::new(NAME);
     (report.objects, report.operations) = (1 + ends.len() as u64, (holds.len() + ends.len()) as u64);
     let mut holds: Vec<&Hold> = holds.iter().collect();
     holds.sort_by_key(|hold| hold.token);
-    // The last of all that holders with smaller tokens did.
+    // The latest token, holding time and write revision among the holders with smaller tokens.
     let (mut token, mut sure_ns, mut written) = (None, None, None);
     for hold in holds {
         let object = format!("token {}", hold.token);
         if token == Some(hold.token) {
-            report.violate("token twice", &object, "LEASE-5: two holders have it", &[]);
+            report.violate("token twice", &object, "LEASE-5: two holders have the same token", &[]);
         }
         if hold.sure_ns.is_some() && sure_ns > Some(hold.from_ns) {
-            let why = format!("LEASE-4: it was held from {} ns, and a smaller one until {sure_ns:?}", hold.from_ns);
+            let why = format!("LEASE-4: the token was held from {} ns, but a smaller token was held until {sure_ns:?}", hold.from_ns);
             report.violate("two holders", &object, why, &[]);
         }
         if let Some(first) = hold.writes.iter().min().filter(|first| written > Some(**first)) {
-            let why = format!("it has written at revision {first}, and a smaller one at {written:?}");
+            let why = format!("the token was used to write at revision {first}, but a smaller token at {written:?}");
             report.violate("write under an old token", &object, why, &[]);
         }
         (token, sure_ns, written) =
             (Some(hold.token), sure_ns.max(hold.sure_ns), written.max(hold.writes.iter().copied().max()));
     }
     for end in ends.iter().filter(|end| end.seen_ns < end.not_before_ns) {
-        let why = format!("LEASE-1: it had ended at {} ns, and was to live until {}", end.seen_ns, end.not_before_ns);
+        let why = format!("LEASE-1: the key had expired by {} ns, but should have lived until {}", end.seen_ns, end.not_before_ns);
         report.violate("early end", &end.key, why, &[]);
     }
     report
@@ -73,7 +73,7 @@ mod tests {
         };
         assert_eq!(found(hold(1), &[]), "");
         assert_eq!(found(Hold { sure_ns: Some(21), ..hold(1) }, &[]), "two holders");
-        assert_eq!(found(Hold { token: 3, ..hold(1) }, &[]), "two holders", "a token that does not grow");
+        assert_eq!(found(Hold { token: 3, ..hold(1) }, &[]), "two holders", "a token that does not increase");
         assert_eq!(found(Hold { writes: vec![1, 3], ..hold(1) }, &[]), "write under an old token");
         assert_eq!(found(hold(2), &[]), "token twice");
         assert_eq!(found(hold(1), &[End { key: "k".into(), not_before_ns: 2, seen_ns: 1 }]), "early end");

@@ -1,5 +1,5 @@
-//! The checkers. Each is a function from a [`History`] to a [`Report`]; its module describes what it checks. [`events`] and [`locks`] have
-//! inputs of their own.
+//! The checkers. Each is a function from a [`History`] to a [`Report`], and its module describes what it checks.
+//! [`events`] and [`locks`] have their own input types.
 
 pub mod bank;
 pub mod committed;
@@ -20,20 +20,21 @@ use crate::{History, Report, Verdict};
 /// Settings of the checkers.
 #[derive(Clone, Copy, Debug)]
 pub struct Options {
-    /// Limit of positions that the search for a linearization of one register may visit; beyond it, the register is undecided.
+    /// Maximum number of positions that the linearization search may visit for one register. A register that needs more
+    /// is reported as undecided.
     pub positions_max: usize,
-    /// The operations among which revisions must grow in real time.
+    /// The scope in which revisions must increase in real-time order.
     pub revisions_grow: Within,
 }
 
-/// A scope of operations.
+/// The scope in which the order of revisions is checked.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Within {
-    /// All operations: every key is in one replication group.
+    /// All operations. Use this if all keys are in the same replication group.
     Group,
-    /// Those on one key: keys may be in several groups.
+    /// The operations on each key. Use this if keys may be in different groups.
     Key,
-    /// None: the order is checked elsewhere.
+    /// No operations. Use this if the order is checked elsewhere.
     Nothing,
 }
 
@@ -57,7 +58,7 @@ pub fn all(history: &History, options: &Options) -> Vec<Report> {
     ]
 }
 
-/// The worst verdict of several reports.
+/// Returns the worst verdict of the reports.
 pub fn verdict(reports: &[Report]) -> Verdict {
     reports.iter().map(Report::verdict).max().unwrap_or(Verdict::Holds)
 }

@@ -1,10 +1,13 @@
-//! Registers: gets, puts, deletes and compare-and-swaps of a key are linearizable (LIN-1).
+//! Register checker: the gets, puts, deletes and compare-and-swaps of a key are linearizable (LIN-1).
 //!
-//! For each key there is one order of all operations on it that keeps real time and explains every answer; the key is absent at first. Operations that
-//! failed are left out, so that any effect of theirs is a violation. Operations of unknown outcome may take effect at any time after they began, or
-//! never. A read with `max_staleness_ms` counts as begun so much earlier: it may show what was there then (LIN-4). Other stale reads and reads at a
-//! revision are left to [`committed`](super::committed). Keys are checked one by one, which loses nothing: a history
-//! is linearizable if and only if the history of each object is.
+//! For each key, there must be a total order of its operations that respects real time and explains every response. The
+//! key is initially absent. Failed operations are omitted, so any effect that they have is a violation. An operation
+//! with an unknown outcome may take effect at any time after its start, or never. A read with `max_staleness_ms` is
+//! treated as if it had started that much earlier (LIN-4). [`committed`](super::committed) checks other stale reads and
+//! reads at a revision.
+//!
+//! Keys are checked independently. This is sufficient, because a history is linearizable if and only if the history of
+//! each object is.
 
 use super::Options;
 use super::source::{Source, source};
@@ -12,22 +15,22 @@ use crate::linear::{Conflict, Linearization, Model, Timed, linearize};
 use crate::{Answer, Call, History, Object, Operation, Outcome, Report};
 use std::collections::HashMap;
 
-/// Operations that a violation shows, from the end of the order.
+/// Number of operations from the end of the order that are included in a violation.
 const ORDER_SHOWN: usize = 5;
 
 /// The name of this checker.
 pub const NAME: &str = "register";
 
-/// Number of a value in the key's [`Values`].
+/// The index of a value in the key's [`Values`].
 type Value = u32;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 enum Step {
     Read(Option<Value>),
     Write(Value),
-    /// With its answer, whether the key existed.
+    /// A delete, with whether the key existed, if known.
     Delete(Option<bool>),
-    /// The expected value, the new one, and its answer, whether it succeeded.
+    /// A compare-and-swap: the expected value, the new value, and whether it succeeded, if known.
     Swap(Option<Value>, Value, Option<bool>),
 }
 
@@ -62,17 +65,18 @@ impl Model for Register {
     }
 }
 
-/// The values of one key as small numbers. All that no answer shows have the same one: the search then has fewer orders to try.
+/// Maps the values of one key to small integers. All unobserved values share one integer, which leaves the search fewer
+/// orders to try.
 struct Values<'a> {
     numbers: HashMap<&'a str, Value>,
     texts: Vec<&'a str>,
 }
 
-/// Text for the values that no answer shows.
-const OTHER: &str = "(a value that nobody read)";
+/// The placeholder for values that appear in no response.
+const OTHER: &str = "(a value that was never read)";
 
 impl<'a> Values<'a> {
-    /// Numbers the values that answers show or that swaps expect.
+    /// Numbers the values that reads return or that compare-and-swaps expect.
     fn new(operations: &[&'a Operation]) -> Values<'a> {
         let mut values = Values { numbers: HashMap::new(), texts: vec![OTHER] };
         for operation in operations {
@@ -85,7 +89,7 @@ impl<'a> Values<'a> {
                 let texts = &mut values.texts;
                 values.numbers.entry(text).or_insert_with(|| {
                     texts.push(text);
-                    Value::try_from(texts.len() - 1).expect("fewer than 2^32 values of one key")
+                    Value::try_from(texts.len() - 1).expect("a key should have fewer than 2^32 values")
                 });
             }
         }
@@ -134,7 +138,7 @@ fn check_key(object: Object<'_>, operations: &[&Operation], options: &Options, r
     match linearize(&Register, &timed, options.positions_max) {
         Linearization::Exists => {}
         Linearization::GivenUp(positions) => {
-            report.undecided(object, format!("no order was found in {positions} positions of the search"))
+            report.undecided(object, format!("the search found no valid order within {positions} positions"))
         }
         Linearization::Impossible(conflict) => {
             explain(object, operations, &shown, &timed, &values, &conflict, report);
@@ -142,7 +146,7 @@ fn check_key(object: Object<'_>, operations: &[&Operation], options: &Options, r
     }
 }
 
-/// The effect of an operation for the search; `None` if it is left out.
+/// Converts an operation to a step of the model, or returns `None` if the search omits it.
 fn step(operation: &Operation, values: &Values<'_>) -> Option<Step> {
     let answer = match &operation.outcome {
         Outcome::Ok(answer) => Some(answer),
@@ -168,7 +172,7 @@ fn step(operation: &Operation, values: &Values<'_>) -> Option<Step> {
     }
 }
 
-/// The value that the key must have had according to the answer, if there is one.
+/// Returns the value that the key must have had according to the response, if any.
 fn value_read(step: Step) -> Option<Value> {
     match step {
         Step::Read(value) => value,
@@ -177,7 +181,7 @@ fn value_read(step: Step) -> Option<Value> {
     }
 }
 
-/// Reports that no order exists, with the operations that show it.
+/// Reports that no valid order exists, with the operations that demonstrate it.
 fn explain(
     object: Object<'_>,
     all: &[&Operation],
@@ -194,13 +198,12 @@ fn explain(
     let order = conflict.order[end_of_order..].iter();
     operations.extend(order.map(|&index| shown[index]));
     let mut explanation = format!(
-        "no order that keeps real time explains T1: in one that explains everything which returned before it, and whose end is \
-         T2 to T{}, the key is left {}",
+        "no order that respects real time explains T1: an order that explains all operations that returned earlier ends with T2 to T{} and leaves the key {}",
         operations.len(),
         values.show(conflict.state)
     );
     if operations.len() == 1 {
-        explanation = "no order explains T1, before which nothing returned".to_owned();
+        explanation = "no order explains T1, the first operation to return".to_owned();
     }
     if let Some(number) = value_read(timed[stuck].step) {
         let text = values.texts[number as usize];
@@ -217,7 +220,7 @@ fn explain(
                     }
                 }
                 if operations.len() > known {
-                    explanation += &format!("; what T1 had was written by T{}", known + 1);
+                    explanation += &format!("; the value that T1 observed was written by T{}", known + 1);
                 }
             }
             impossible => return impossible.violate(object, text, operation, report),
@@ -228,6 +231,6 @@ fn explain(
             && other.end.is_none_or(|end| end >= timed[stuck].start)
             && timed[stuck].end.is_none_or(|end| other.start <= end)
     });
-    explanation += &format!("; {} operations were open at the same time, and none of them helps", open.count());
+    explanation += &format!("; none of the {} concurrent operations explains it", open.count());
     report.violate("not linearizable", object, explanation, &operations);
 }

@@ -1,12 +1,12 @@
-//! Revisions grow in real time, and each belongs to one version (LIN-3).
+//! Checks that revisions increase in real-time order and that each identifies one version (LIN-3).
 //!
-//! - A write that began after another write was acknowledged, or after a read showed a revision, has a larger revision. This holds across all
-//!   keys of a replication group, and for each key in any case ([`Options::revisions_grow`] says which is checked).
-//! - No two acknowledged writes of a group have the same revision.
-//! - A linearizable read that finds a key shows no revision below that of a write of the key that was acknowledged before.
-//! - A key has one value at one revision, whether writes, linearizable or stale reads show it.
-//! - The revision of a read belongs to a write of that value. A write whose answer had no revision can have any, but only one: two new revisions need
-//!   two such writes.
+//! - A write has a larger revision than any that a write or read returned before it started. This holds for each key,
+//!   and across all keys of a replication group. [`Options::revision_scope`] selects which is checked.
+//! - No two acknowledged writes in a group have the same revision.
+//! - A linearizable read that finds a key returns at least the revision of every previously acknowledged write to it.
+//! - Writes, linearizable reads and stale reads all agree on the value of a key at a revision.
+//! - The revision that a read returns belongs to a write of that value. A write whose revision is unknown can account
+//!   for any one revision, so two unexplained revisions require two such writes.
 
 use super::source::{may_have_written, written};
 use super::{Options, Within};
@@ -26,7 +26,7 @@ pub fn check(history: &History, options: &Options) -> Report {
             check_versions(*object, operations, &mut report);
             check_freshness(*object, operations, &mut report);
         }
-        // Only these are known to be a single key.
+        // Only registers and counters are known to map to a single key.
         if options.revisions_grow == Within::Key && matches!(object, Object::Register(_) | Object::Counter(_)) {
             let observations = operations.iter().copied().filter_map(Observation::of);
             check_order(&object.to_string(), observations.collect(), &mut report);
@@ -40,7 +40,8 @@ pub fn check(history: &History, options: &Options) -> Report {
     report
 }
 
-/// A revision in an answer, with what its order needs: small, so that very long histories fit in memory.
+/// A revision from a response, with only the fields needed to check its order, so that very long histories fit in
+/// memory.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Observation {
     revision: u64,
@@ -51,7 +52,7 @@ pub(crate) struct Observation {
 }
 
 impl Observation {
-    /// The revision in an operation's answer, if it had one.
+    /// Returns the revision in an operation's response, if there is one.
     pub(crate) fn of(operation: &Operation) -> Option<Observation> {
         let write = operation.write_revision();
         let read = match &operation.outcome {
@@ -76,7 +77,7 @@ impl Observation {
     }
 }
 
-/// Checks that revisions grow in real time, and that no two writes have the same.
+/// Checks that revisions increase in real-time order and that no two writes share a revision.
 pub(crate) fn check_order(group: &str, mut observations: Vec<Observation>, report: &mut Report) {
     observations.sort_unstable_by_key(|observation| observation.end_ns);
     let mut writes: Vec<Observation> = observations.iter().filter(|observation| observation.write).copied().collect();
@@ -92,14 +93,14 @@ pub(crate) fn check_order(group: &str, mut observations: Vec<Observation>, repor
         if let Some(earlier) = highest
             && earlier.revision >= write.revision
         {
-            let why = format!("{} had ended before {} began", earlier.show(), write.show());
+            let why = format!("{} ended before {} started", earlier.show(), write.show());
             report.violate("revision went back", group, why, &[]);
         }
     }
     writes.sort_unstable_by_key(|observation| observation.revision);
     for pair in writes.windows(2) {
         if pair[0].revision == pair[1].revision {
-            let why = format!("{} and {} have one revision", pair[0].show(), pair[1].show());
+            let why = format!("{} and {} have the same revision", pair[0].show(), pair[1].show());
             report.violate("revision used twice", group, why, &[]);
         }
     }
@@ -108,7 +109,7 @@ pub(crate) fn check_order(group: &str, mut observations: Vec<Observation>, repor
 /// Checks that a key has one value at each revision, and that each revision belongs to a write.
 fn check_versions(object: Object<'_>, operations: &[&Operation], report: &mut Report) {
     let mut at: HashMap<u64, (Option<&str>, &Operation)> = HashMap::new();
-    // For each value, the number of writes whose revision is unknown. Each explains one revision (ONCE-1).
+    // The number of writes of each value whose revision is unknown. Each accounts for one revision (ONCE-1).
     let mut unnumbered: HashMap<&str, u64> = HashMap::new();
     for operation in operations {
         let deleted = matches!(operation.outcome, Outcome::Ok(Answer::Deleted { deleted: true, .. }));
@@ -132,7 +133,7 @@ fn check_versions(object: Object<'_>, operations: &[&Operation], report: &mut Re
             Some((found, _)) if *found == Some(value.as_str()) => {}
             Some((found, other)) => {
                 let found = found.map_or("no value".to_owned(), |found| format!("'{found}'"));
-                let why = format!("at revision {revision} it has '{value}' for one and {found} for the other");
+                let why = format!("at revision {revision}, one operation has '{value}' and the other has {found}");
                 report.violate("two values at one revision", object, why, &[operation, other]);
             }
             None => {
@@ -143,8 +144,7 @@ fn check_versions(object: Object<'_>, operations: &[&Operation], report: &mut Re
                     }
                     Some(_) => {
                         let why = format!(
-                            "it shows '{value}' at revision {revision}, and every write of '{value}' has another revision, that it \
-                         was told or that a read showed: one took effect twice"
+                            "the read returned '{value}' at revision {revision}, but every write of '{value}' is known to have another revision: a write took effect twice"
                         );
                         let mut shown = vec![*operation];
                         shown.extend(operations.iter().copied().filter(|operation| {
@@ -154,7 +154,7 @@ fn check_versions(object: Object<'_>, operations: &[&Operation], report: &mut Re
                     }
                     None => {
                         let why = format!(
-                            "it shows '{value}' at revision {revision}, and no write of '{value}' can have that"
+                            "the read returned '{value}' at revision {revision}, but no write of '{value}' can have that revision"
                         );
                         report.violate("revision of no write", object, why, &[operation]);
                     }
@@ -164,7 +164,7 @@ fn check_versions(object: Object<'_>, operations: &[&Operation], report: &mut Re
     }
 }
 
-/// Checks that no linearizable read shows an older revision than a write that was acknowledged before.
+/// Checks that no linearizable read returns an older revision than a previously acknowledged write.
 fn check_freshness(object: Object<'_>, operations: &[&Operation], report: &mut Report) {
     let mut writes: Vec<(u64, u64, &Operation)> = operations
         .iter()
@@ -186,7 +186,7 @@ fn check_freshness(object: Object<'_>, operations: &[&Operation], report: &mut R
             && revision < acknowledged
         {
             let why = format!(
-                "it shows revision {revision}, though a write of revision {acknowledged} was acknowledged before it began"
+                "the read returned revision {revision}, although a write at revision {acknowledged} was acknowledged before the read started"
             );
             report.violate("stale read", object, why, &[operation, write]);
         }

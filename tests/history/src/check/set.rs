@@ -1,11 +1,13 @@
-//! Sets: no acknowledged element is lost (DUR-1), none appears that was not added, and all reads agree on the order of additions.
+//! Set checker: no acknowledged element is lost (DUR-1), only added elements appear, and all reads agree on the order
+//! of additions.
 //!
-//! Elements are never removed from a set, so each state contains the one before. For each set:
-//! - a read has no element twice, none that was never added, none whose add failed, none whose add began after the read ended;
-//! - a linearizable read has every element whose add was acknowledged before the read began, and every element that some
-//!   read had which ended before it began; one with `max_staleness_ms` has those of so much earlier (LIN-4);
-//! - a read that has an element has every one whose add was acknowledged before that element's add began: also a stale read shows one revision;
-//! - of two reads, one has all elements of the other.
+//! Elements are never removed, so each state of a set contains the previous one. The rules for each set are:
+//! - A read contains no duplicates, and no element whose add is missing, failed, or started after the read ended.
+//! - A linearizable read contains every element that was acknowledged or read before it started. `max_staleness_ms`
+//!   moves that cutoff back by the given time (LIN-4).
+//! - A read that contains an element also contains every element that was acknowledged before the add of that element
+//!   started. Even a stale read observes a single revision.
+//! - For any two reads, one is a subset of the other.
 
 use crate::{Answer, Call, History, Object, Operation, Outcome, Report};
 use std::collections::HashMap;
@@ -16,9 +18,9 @@ pub const NAME: &str = "set";
 /// A successful read.
 struct Read<'a> {
     operation: &'a Operation,
-    /// Sorted, each once.
+    /// The elements, sorted and deduplicated.
     elements: Vec<u64>,
-    /// It has what there was at this moment. `None`: it may be of any earlier one.
+    /// The read must reflect all writes acknowledged before this time. It may be arbitrarily stale if this is `None`.
     shown_until: Option<u64>,
 }
 
@@ -71,25 +73,26 @@ fn check_set(object: Object<'_>, operations: &[&Operation], report: &mut Report)
     check_order(object, &reads, report);
 }
 
-/// Checks that each element of a read was added by an operation that can have taken effect.
+/// Checks that each element of a read was added by an operation that may have taken effect.
 fn check_sources(object: Object<'_>, read: &Read<'_>, adds: &HashMap<u64, &Operation>, report: &mut Report) {
     for element in &read.elements {
         let Some(add) = adds.get(element) else {
-            let why = format!("{element} is in the set and nobody ever added it");
+            let why = format!("{element} is in the set but was never added");
             report.violate("element from nowhere", object, why, &[read.operation]);
             continue;
         };
         if matches!(add.outcome, Outcome::Failed(_)) {
-            let why = format!("{element} is in the set, whose add failed");
+            let why = format!("{element} is in the set although its add failed");
             report.violate("dirty read", object, why, &[read.operation, add]);
         } else if read.operation.end_ns.is_some_and(|end| add.start_ns > end) {
-            let why = format!("{element} is in the set before its add began");
+            let why = format!("{element} was in the set before its add started");
             report.violate("read of the future", object, why, &[read.operation, add]);
         }
     }
 }
 
-/// Checks that a read has all elements that were acknowledged before it, or before another element of it was added.
+/// Checks that a read contains all elements that were acknowledged before its freshness cutoff, or before the add of
+/// any element that it contains.
 fn check_losses(
     object: Object<'_>,
     read: &Read<'_>,
@@ -117,15 +120,15 @@ fn check_losses(
         Some(newest) if read.shown_until < Some(moment) => {
             operations.push(newest);
             format!(
-                "{element}{more} is not in the set, though its add was acknowledged before the add of something that is began"
+                "{element}{more} is missing from the set, although it was acknowledged before the add of an element that is present started"
             )
         }
-        _ => format!("{element}{more} is not in the set, though its add was acknowledged early enough for this read"),
+        _ => format!("{element}{more} is missing from the set, although it was acknowledged early enough to be visible to this read"),
     };
     report.violate("lost element", object, why, &operations);
 }
 
-/// Checks that of two reads one has all elements of the other.
+/// Checks that for any two reads, one is a subset of the other.
 fn check_forks(object: Object<'_>, reads: &mut [Read<'_>], report: &mut Report) {
     reads.sort_by_key(|read| (read.elements.len(), read.operation.start_ns));
     for pair in reads.windows(2) {
@@ -133,15 +136,16 @@ fn check_forks(object: Object<'_>, reads: &mut [Read<'_>], report: &mut Report) 
         if let Some(element) = first_missing(&small.elements, &large.elements) {
             let other = first_missing(&large.elements, &small.elements);
             let why = match other {
-                Some(other) => format!("one read has {element} without {other}, the other {other} without {element}"),
-                None => format!("{element} is in one read and not in the other, which is as large"),
+                Some(other) => format!("one read has {element} but not {other}, and the other has {other} but not {element}"),
+                None => format!("{element} is in one read but missing from another of the same size"),
             };
             report.violate("fork", object, why, &[small.operation, large.operation]);
         }
     }
 }
 
-/// Checks that each read that may not be of any earlier moment has all elements of the largest earlier read, which contains the others.
+/// Checks that each read with a freshness cutoff contains the largest read that ended before the cutoff. That read
+/// contains all other earlier reads.
 fn check_order(object: Object<'_>, reads: &[Read<'_>], report: &mut Report) {
     let mut by_end: Vec<&Read<'_>> = reads.iter().collect();
     by_end.sort_by_key(|read| read.operation.end_ns);
@@ -158,14 +162,14 @@ fn check_order(object: Object<'_>, reads: &[Read<'_>], report: &mut Report) {
         if let Some(earlier) = largest
             && let Some(element) = first_missing(&earlier.elements, &read.elements)
         {
-            let why = format!("{element} was in an earlier read and is not in a later one");
+            let why = format!("{element} is in an earlier read but missing from a later one");
             let operations = [earlier.operation, read.operation];
             report.violate("vanished element", object, why, &operations);
         }
     }
 }
 
-/// The first element of one sorted list that is not in the other.
+/// Returns the first element of `of` that is missing from `from`. Both slices must be sorted.
 fn first_missing(of: &[u64], from: &[u64]) -> Option<u64> {
     let mut rest = from.iter().peekable();
     of.iter()

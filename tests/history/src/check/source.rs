@@ -1,18 +1,18 @@
-//! Finds the operations that can have written the value of a register.
+//! Finds the operations that may have written the value of a register.
 
 use crate::{Answer, Call, Object, Operation, Outcome, Report};
 
 /// The operations that tried to write a value.
 pub(super) enum Source<'a> {
-    /// There are none.
+    /// No operation tried to write the value.
     Nowhere,
-    /// None of these can have written it: each failed, or began after the value was read.
+    /// None of these operations can be the source, because each failed or started after the value was read.
     Never(Vec<&'a Operation>),
-    /// Each of these can have written it.
+    /// Any of these operations may have written the value.
     Possible(Vec<&'a Operation>),
 }
 
-/// The value that an operation writes to its register if it succeeds.
+/// Returns the value that an operation writes to its register if it succeeds.
 pub(super) fn written(call: &Call) -> Option<&str> {
     match call {
         Call::Put { value, .. } => Some(value),
@@ -21,12 +21,12 @@ pub(super) fn written(call: &Call) -> Option<&str> {
     }
 }
 
-/// Whether the operation can have written its value, according to its outcome.
+/// Returns whether the operation may have written its value, given its outcome.
 pub(super) fn may_have_written(operation: &Operation) -> bool {
     !matches!(operation.outcome, Outcome::Failed(_) | Outcome::Ok(Answer::Swapped { succeeded: false, .. }))
 }
 
-/// Finds the operations that can have written the value that `seen` has read, among `all` on its key.
+/// Finds the operations that may have written the value that `read` observed. `all` holds all operations on the key.
 pub(super) fn source<'a>(text: &str, seen: &Operation, all: &[&'a Operation]) -> Source<'a> {
     let tried: Vec<&'a Operation> =
         all.iter().copied().filter(|operation| written(&operation.call) == Some(text)).collect();
@@ -41,15 +41,15 @@ pub(super) fn source<'a>(text: &str, seen: &Operation, all: &[&'a Operation]) ->
 }
 
 impl Source<'_> {
-    /// Reports a value that no operation can have written; does nothing if one can.
+    /// Reports a violation if no operation could have written the value.
     pub(super) fn violate(self, object: Object<'_>, text: &str, seen: &Operation, report: &mut Report) {
         match self {
             Source::Nowhere => {
-                let why = format!("it saw '{text}', which nobody ever wrote");
+                let why = format!("the operation observed '{text}', which was never written");
                 report.violate("value from nowhere", object, why, &[seen]);
             }
             Source::Never(writers) => {
-                let why = format!("it saw '{text}', and each write of that failed or began only after the answer");
+                let why = format!("the operation observed '{text}', but every write of that value failed or started after the response");
                 let operations: Vec<&Operation> = [seen].into_iter().chain(writers).collect();
                 report.violate("dirty read", object, why, &operations);
             }

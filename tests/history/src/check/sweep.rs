@@ -1,13 +1,13 @@
 //! Running sums of amounts over time.
 
-/// Amounts that count from certain times on.
+/// Prefix sums of timestamped amounts.
 pub(super) struct Sums {
-    /// Times, ascending, each with the sum of all amounts up to and including it.
+    /// Times in ascending order, each with the sum of all amounts up to and including that time.
     steps: Vec<(u64, i128)>,
 }
 
 impl Sums {
-    /// From pairs of a time and an amount, in any order.
+    /// Builds the sums from (time, amount) pairs in any order.
     pub(super) fn new(mut amounts: Vec<(u64, i128)>) -> Sums {
         amounts.sort_unstable();
         let mut sum = 0;
@@ -18,12 +18,12 @@ impl Sums {
         Sums { steps: amounts }
     }
 
-    /// The sum of all amounts before `moment`.
+    /// Returns the sum of all amounts before `time`.
     pub(super) fn before(&self, moment: u64) -> i128 {
         self.at(self.steps.partition_point(|&(at, _)| at < moment))
     }
 
-    /// The sum of all amounts up to and including `moment`.
+    /// Returns the sum of all amounts up to and including `time`.
     pub(super) fn until(&self, moment: u64) -> i128 {
         self.at(self.steps.partition_point(|&(at, _)| at <= moment))
     }

@@ -1,32 +1,32 @@
-//! Anomalies that the store can have, to test the checkers.
+//! Anomalies that can be injected into the model store to test the checkers.
 
 use crate::{Call, Consistency};
 
-/// A fault of the store.
+/// A bug in the model store.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Anomaly {
     /// An acknowledged write is not applied.
     LostWrite,
     /// A write that failed is applied.
     FailedWrite,
-    /// A linearizable read shows an old version.
+    /// A linearizable read returns an old version.
     StaleRead,
     /// A write is applied again a little later.
     Twice,
-    /// A compare-and-swap succeeds without regard to its condition.
+    /// A compare-and-swap succeeds regardless of its condition.
     BlindSwap,
     /// A list transaction reads an old version of its lists, and overwrites the new one.
     LostUpdate,
-    /// A transfer is applied to the payer only, until the next write.
+    /// A transfer debits the payer, but does not credit the payee until the next write.
     HalfTransfer,
     /// A write has the same revision as the one before it.
     OldRevision,
-    /// A stale read shows a value that was never committed.
+    /// A stale read returns a value that was never committed.
     Uncommitted,
 }
 
 impl Anomaly {
-    /// Whether the anomaly can affect such a call.
+    /// Returns whether the anomaly can affect `call`.
     pub(super) fn affects(self, call: &Call) -> bool {
         match self {
             Anomaly::LostWrite | Anomaly::FailedWrite | Anomaly::OldRevision => {

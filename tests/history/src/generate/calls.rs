@@ -4,11 +4,11 @@ use super::{Generator, Kind};
 use crate::{Call, Consistency, Micro};
 use std::collections::BTreeMap;
 
-/// Operations on an object before it is replaced by a new one, about.
+/// Approximate number of operations on an object before a new object replaces it.
 const LIFE: u64 = 240;
 
 impl Generator {
-    /// A random call for the next operation.
+    /// Generates a random call for the next operation.
     pub(super) fn next_call(&mut self) -> Call {
         let kinds = self.plan.kinds.len() as u64;
         let kind = self.plan.kinds[usize::try_from(self.random.below(kinds)).unwrap_or(0)];
@@ -20,7 +20,7 @@ impl Generator {
             1 => Consistency::At(self.store.some_revision(&mut self.random)),
             _ => Consistency::Linearizable,
         };
-        // The model can read only keys at a revision.
+        // The model supports reads at a revision only for registers.
         let simple = match consistency {
             Consistency::At(_) => Consistency::Linearizable,
             other => other,

@@ -1,8 +1,8 @@
-//! Generates histories of a correct store, or of one with an anomaly, to test and measure the checkers.
+//! Generates histories of a correct or faulty store, to test and benchmark the checkers.
 //!
-//! Concurrent clients use a model of a store, in one thread and in simulated time. Each operation takes effect at one moment between request and answer.
-//! Some fail without effect; some have no answer, and take effect later, even after their client has gone on, or never. The same [`Plan`] gives the same
-//! history.
+//! Concurrent clients use a model store, on one thread and in simulated time. Each operation takes effect atomically
+//! between its request and its response. Some operations fail without effect. Others get no response, and take effect
+//! later (even after their client has moved on) or never. The same [`Plan`] always produces the same history.
 
 mod anomaly;
 mod calls;
@@ -43,20 +43,21 @@ pub struct Plan {
     pub seed: u64,
     /// Number of operations.
     pub operations: u64,
-    /// Number of clients, above 0.
+    /// Number of clients. Must be positive.
     pub clients: u32,
-    /// Kinds of objects that they use, equally often; not empty.
+    /// The kinds of objects that clients use, with equal probability. Must not be empty.
     pub kinds: Vec<Kind>,
-    /// Objects of each kind in use at a time, above 0; each is replaced after some hundred operations.
+    /// Number of objects of each kind in use at a time. Must be positive. Each object is replaced after a few hundred
+    /// operations.
     pub objects: u64,
-    /// Operations with an unknown outcome, of a thousand; 10 more fail.
+    /// Number of operations per thousand with an unknown outcome. Another 10 per thousand fail.
     pub unknown_per_mille: u64,
-    /// The store's anomaly, which affects about one of 50 operations that it can affect.
+    /// The anomaly to inject. It affects about one in 50 eligible operations.
     pub anomaly: Option<Anomaly>,
 }
 
 impl Plan {
-    /// A plan for a correct store, with 8 clients and all kinds.
+    /// Creates a plan for a correct store, with 8 clients and all kinds of objects.
     pub fn new(seed: u64, operations: u64) -> Plan {
         Plan {
             seed,
@@ -70,7 +71,7 @@ impl Plan {
     }
 }
 
-/// An event in simulated time, with the client or the operation.
+/// An event in simulated time, with the id of its client or operation.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Event {
     Call(u32),
@@ -79,7 +80,7 @@ enum Event {
     Repeat(usize),
 }
 
-/// How an operation will end.
+/// The predetermined outcome of an operation.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Fate {
     Done,
@@ -88,13 +89,13 @@ enum Fate {
     Never,
 }
 
-/// An operation that still waits for its effect or its answer.
+/// An operation whose effect or response is still pending.
 struct Running {
     operation: Operation,
     fate: Fate,
-    /// The store's answer, once the operation has taken effect.
+    /// The store's response, once the operation has taken effect.
     answer: Option<Answer>,
-    /// Whether its client has the outcome.
+    /// Whether the client has received the outcome.
     answered: bool,
 }
 
@@ -105,7 +106,7 @@ pub struct Generator {
     store: Store,
     events: BinaryHeap<Reverse<(u64, u64, Event)>>,
     sequence: u64,
-    /// Operations that still wait for an effect or an answer, by number; `first` is the number of the front.
+    /// Operations whose effect or response is pending, in id order. `first` is the id of the front element.
     running: VecDeque<Option<Running>>,
     first: usize,
     started: u64,
@@ -114,7 +115,7 @@ pub struct Generator {
 }
 
 impl Generator {
-    /// Starts a history.
+    /// Creates a generator for the plan.
     pub fn new(plan: Plan) -> Generator {
         let mut generator = Generator {
             random: Random::new(plan.seed),
@@ -134,7 +135,7 @@ impl Generator {
         generator
     }
 
-    /// How many operations the anomaly has affected so far. Clients cannot notice it in all of them.
+    /// Returns the number of operations that the anomaly has affected so far. Not all cases are observable by clients.
     pub fn planted(&self) -> u64 {
         self.planted
     }
@@ -220,7 +221,7 @@ impl Generator {
         }
     }
 
-    /// Schedules a copy of an operation that takes effect at `at`, whether the operation itself does or not.
+    /// Schedules a copy of an operation to take effect at `at`, regardless of whether the original does.
     fn copy_later(&mut self, at: u64, id: usize) {
         let copy = self.running[id - self.first].as_ref().map(|running| Running {
             operation: running.operation.clone(),
@@ -233,7 +234,7 @@ impl Generator {
         self.schedule(at, Event::Repeat(copied));
     }
 
-    /// Whether the store has this anomaly, and it affects this operation.
+    /// Decides whether to inject `anomaly` into this operation. Returns `false` unless it is the plan's anomaly.
     fn is_affected(&mut self, anomaly: Anomaly, id: usize) -> bool {
         let can_affect = self.plan.anomaly == Some(anomaly)
             && self.running[id - self.first].as_ref().is_some_and(|running| anomaly.affects(&running.operation.call));
@@ -256,7 +257,7 @@ impl Generator {
             None => self.store.apply(&running.operation.call, &mut self.random),
         };
         running.answer = Some(answer);
-        // An operation that had its answer before its effect waits for nothing more.
+        // If the client already has the outcome, the operation is now complete.
         if running.answered && running.fate == Fate::Unknown {
             self.forget(id);
         }
@@ -270,7 +271,7 @@ impl Generator {
         let had_effect = running.answer.is_some();
         operation.outcome = match (running.fate, running.answer.take()) {
             (Fate::Done, Some(answer)) => {
-                // The store answers a transfer without enough money with the balances: it failed without effect.
+                // The store returns the balances for a transfer with insufficient funds, which fails without effect.
                 match answer {
                     Answer::Accounts { .. } if !operation.call.takes(&answer) => {
                         Outcome::Failed("PRECONDITION_FAILED".to_owned())
@@ -289,7 +290,7 @@ impl Generator {
         }
     }
 
-    /// Removes an operation that waits for nothing more.
+    /// Removes a completed operation.
     fn forget(&mut self, id: usize) -> Option<Running> {
         let running = self.running.get_mut(id.checked_sub(self.first)?)?.take();
         while matches!(self.running.front(), Some(None)) {

@@ -1,11 +1,11 @@
-//! The model of the store: it applies one call at a time, each write with a new revision.
+//! The model store, which applies one call at a time and gives each write a new revision.
 
 use super::Anomaly;
 use crate::Random;
 use crate::{Answer, Call, Consistency, Micro};
 use std::collections::{BTreeMap, HashMap};
 
-/// The versions of an object with their revisions, oldest first; it is absent or empty at revision 0.
+/// The versions of an object with their revisions, oldest first. The object is absent or empty at revision 0.
 type Versions<T> = Vec<(u64, T)>;
 
 #[derive(Default)]
@@ -18,22 +18,22 @@ pub(super) struct Store {
     banks: HashMap<String, Versions<BTreeMap<String, i64>>>,
     /// Banks for which [`Store::opens`] was called.
     opened: HashMap<String, ()>,
-    /// A transfer whose payee has not been paid yet: bank, account, amount.
+    /// The bank, payee and amount of a transfer that has not been credited yet.
     half: Option<(String, String, i64)>,
 }
 
-/// How many versions of sets, lists, counters and banks are kept, for reads of the past.
+/// Number of versions of each set, list, counter and bank that are retained for stale reads.
 const VERSIONS_KEPT: usize = 6;
 
 fn versions<'a, T: Default>(of: &'a mut HashMap<String, Versions<T>>, name: &str) -> &'a mut Versions<T> {
     if !of.contains_key(name) {
         of.insert(name.to_owned(), vec![(0, T::default())]);
     }
-    of.get_mut(name).expect("it was put there")
+    of.get_mut(name).expect("the entry was just inserted")
 }
 
 fn newest<'a, T: Default>(of: &'a mut HashMap<String, Versions<T>>, name: &str) -> &'a (u64, T) {
-    versions(of, name).last().expect("it has a version from the start")
+    versions(of, name).last().expect("every object has an initial version")
 }
 
 fn push<T: Default>(of: &mut HashMap<String, Versions<T>>, name: &str, revision: u64, new: T) {
@@ -44,30 +44,30 @@ fn push<T: Default>(of: &mut HashMap<String, Versions<T>>, name: &str, revision:
     }
 }
 
-/// The version for a read that is `back` versions behind the newest.
+/// Returns the version that is `back` versions older than the newest.
 fn behind<T>(versions: &Versions<T>, back: u64) -> &(u64, T) {
     let back = usize::try_from(back).unwrap_or(usize::MAX);
     &versions[versions.len().saturating_sub(1).saturating_sub(back)]
 }
 
 impl Store {
-    /// A random recent revision.
+    /// Returns a random recent revision.
     pub(super) fn some_revision(&self, random: &mut Random) -> u64 {
         self.revision.saturating_sub(random.below(200))
     }
 
-    /// A value for a swap to expect: the key's current or previous one.
+    /// Picks the key's current or previous value, for a compare-and-swap to expect.
     pub(super) fn some_value(&mut self, key: &str, random: &mut Random) -> Option<String> {
         let versions = versions(&mut self.registers, key);
         behind(versions, random.below(2)).1.clone()
     }
 
-    /// Whether this is the first call for the bank, so that the client has to open it.
+    /// Returns whether this is the first call for the bank, in which case the client must open it.
     pub(super) fn opens(&mut self, bank: &str) -> bool {
         self.opened.insert(bank.to_owned(), ()).is_none()
     }
 
-    /// Applies a call. A transfer without enough money is answered with the balances.
+    /// Applies a call. A transfer with insufficient funds returns the balances.
     pub(super) fn apply(&mut self, call: &Call, random: &mut Random) -> Answer {
         let back = match call {
             Call::Get { consistency, .. }

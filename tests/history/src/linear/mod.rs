@@ -1,20 +1,24 @@
-//! Decides linearizability: whether there is an order of all operations that keeps real time and explains every answer.
+//! Decides linearizability: whether some total order of the operations respects real time and explains every response.
 //!
-//! The search goes from return to return, as in Lowe's just-in-time linearization ("Testing for linearizability", 2017): an operation is linearized only
-//! when a return needs it. A position of the search is the number of operations that have returned, those of the others that are already linearized, and
-//! the state. Visited positions are remembered, so that each is explored once. It is fast because
+//! The search advances from one return event to the next, as in Lowe's just-in-time linearization ("Testing for
+//! linearizability", 2017). An operation is linearized only when a return requires it. A search position consists of
+//! the number of operations that have returned, the pending operations that are already linearized, and the state.
+//! Positions are memoized, so each is explored once. These optimizations make the search fast:
 //!
-//! - a position does not contain operations that are linearized and have returned, so its size is the concurrency at that moment, however long the
-//!   history is (a bit set of the whole history would grow with it);
-//! - an operation that does not change the state is linearized as soon as its answer fits, which can only help;
-//! - an operation of unknown outcome, which stays open for ever and may be left out, is linearized only where it makes a difference to the next
-//!   operation: from any other order it can be removed, and the order stays valid;
-//! - of several such operations with the same effect the earliest is taken first: in any other order they can be exchanged;
-//! - a position is not explored after an equal one that has used fewer of them, since that allows at least as much.
-//!   Without the last three, a violation in a history with `u` such operations would cost 2^u.
+//! - A position omits operations that are linearized and have returned. Its size depends on the concurrency at that
+//!   point, whereas a bit set of all operations would grow with the history.
+//! - A read-only operation is linearized as soon as its response matches the state, which never rules out a valid
+//!   order.
+//! - An operation with an unknown outcome stays pending forever and may be omitted. It is linearized only where it
+//!   affects the next operation, because any other order stays valid without it.
+//! - Among such operations with the same effect, the earliest is used first, because they are interchangeable.
+//! - A position is skipped if an equal one was reached with a subset of those operations, which leaves at least the
+//!   same choices.
 //!
-//! The search is depth first: a linearizable history takes about one position for each operation, and only another one is searched completely. The number
-//! of positions is limited; a search that reaches the limit has no result.
+//! Without the last three, finding a violation in a history with `u` unknown outcomes would cost 2^u.
+//!
+//! The search is depth-first. A linearizable history takes about one position per operation, and only a
+//! non-linearizable one is searched exhaustively. A search that reaches the limit on positions is inconclusive.
 
 mod search;
 
@@ -24,53 +28,54 @@ use std::hash::Hash;
 pub trait Model {
     /// State of the object.
     type State: Clone + Eq + Hash;
-    /// An operation with its answer, if that is known.
+    /// An operation with its response, if known.
     type Step: Eq + Hash;
 
-    /// The state before all operations.
+    /// Returns the initial state.
     fn initial(&self) -> Self::State;
 
-    /// The state after `step`; `None`: its answer is impossible in `state`.
+    /// Returns the state after `step`, or `None` if the step's response is impossible in `state`.
     fn apply(&self, state: &Self::State, step: &Self::Step) -> Option<Self::State>;
 
-    /// Whether `step` never changes the state.
+    /// Returns whether `step` is read-only.
     fn is_read(&self, step: &Self::Step) -> bool;
 }
 
-/// An operation with its times.
+/// An operation with its start and end times.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Timed<S> {
-    /// When it began.
+    /// The start time.
     pub start: u64,
-    /// When it returned; `None`: it may take effect at any time after the start, or never.
+    /// The return time, or `None` if the operation may take effect at any time after its start, or never.
     pub end: Option<u64>,
-    /// Its effect and answer, for the [`Model`].
+    /// The operation's effect and response, for the [`Model`].
     pub step: S,
 }
 
 /// Result of the search.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Linearization<State> {
-    /// There is such an order.
+    /// A valid order exists.
     Exists,
-    /// There is none.
+    /// No valid order exists.
     Impossible(Conflict<State>),
-    /// The search was given up after this many positions.
+    /// The search reached its limit after this many positions.
     GivenUp(usize),
 }
 
-/// The point that no order gets past.
+/// The point in a history beyond which no order can be extended.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Conflict<State> {
-    /// The first operation, by the time of its return, that no order explains; an index into what was searched.
+    /// The input index of the first operation, by return time, that no order explains.
     pub stuck: usize,
-    /// The end of one order that explains all operations that returned before it: indexes, first to last.
+    /// The tail of an order that explains all operations that returned before `stuck`, as input indexes from first to
+    /// last.
     pub order: Vec<usize>,
-    /// The state that this order leads to.
+    /// The state at the end of `order`.
     pub state: State,
 }
 
-/// Looks for an order of `operations`, visiting at most `positions_max` positions.
+/// Searches for a linearization of `operations`, visiting at most `positions_max` positions.
 pub fn linearize<M: Model>(model: &M, operations: &[Timed<M::Step>], positions_max: usize) -> Linearization<M::State> {
     search::Search::new(model, operations, positions_max).run()
 }

@@ -3,57 +3,59 @@
 use super::{Conflict, Linearization, Model, Timed};
 use std::collections::HashMap;
 
-/// Last operations of an order that a conflict contains: to copy all would cost too much in a search that backtracks often.
+/// Maximum number of trailing operations of an order that a conflict records. Copying the whole order would be too
+/// expensive when the search backtracks often.
 const ORDER_MAX: usize = 16;
 
-/// A position of the search, without the operations that never return.
+/// A search position, excluding the operations that never return.
 #[derive(Clone, PartialEq, Eq, Hash)]
 struct Position<State> {
     /// Number of operations that have returned, in the order of returns.
     returned: u32,
-    /// Those that are linearized and return later, sorted.
+    /// The linearized operations that have not returned yet, sorted.
     placed: Vec<u32>,
     state: State,
-    /// The state before the last linearized operation, if that one never returns and has not made a difference to another one yet.
+    /// The state before the last linearized operation, if that operation never returns and has not affected another one
+    /// yet.
     unjustified: Option<State>,
 }
 
 /// A position, and the operations that are still to be tried from it.
 struct Frame<State> {
     position: Position<State>,
-    /// Those that are linearized and never return, sorted.
+    /// The linearized operations that never return, sorted.
     taken: Vec<u32>,
     /// The operations that were linearized between the frame below and this one.
     chosen: Vec<u32>,
-    /// Operations to linearize next, the most promising one last; `None`: not computed yet.
+    /// The candidates to linearize next, with the most promising last. Computed lazily.
     options: Option<Vec<u32>>,
 }
 
 pub(super) struct Search<'a, M: Model> {
     model: &'a M,
-    /// The operations that return, ordered by return, then those that never do, ordered by start.
+    /// The operations that return, sorted by return time, followed by those that never return, sorted by start time.
     operations: Vec<&'a Timed<M::Step>>,
-    /// Index of each in the input.
+    /// The index of each operation in the input.
     given: Vec<usize>,
     returning: usize,
-    /// For each return: the operations that have begun by then and return later.
+    /// For each return, the operations that have started by then and return later.
     concurrent: Vec<Vec<u32>>,
-    /// For each return: the number of operations that have begun by then and never return.
+    /// For each return, the number of operations that have started by then and never return.
     open: Vec<usize>,
-    /// For each operation that never returns: the previous one with the same effect.
+    /// For each operation that never returns, the previous such operation with the same effect.
     twins: Vec<Option<u32>>,
     positions_max: usize,
-    /// The visited positions, each with the smallest sets of operations that never return with which it was reached.
+    /// The visited positions, each with the minimal sets of never-returning operations that were used to reach it.
     visited: HashMap<Position<M::State>, Vec<Vec<u32>>>,
     count: usize,
 }
 
-/// An index in the small form that positions use.
+/// Converts an index to the `u32` form that positions use.
 ///
 /// # Panics
-/// A single object has 2^32 operations, which no history that fits in memory has.
+/// Panics if a single object has 2^32 operations. Such a history would not fit in memory.
 fn narrow(index: usize) -> u32 {
-    u32::try_from(index).expect("fewer than 2^32 operations of one object")
+    u32::try_from(index).expect("an object should have fewer than 2^32 operations")
 }
 
 impl<'a, M: Model> Search<'a, M> {
@@ -82,7 +84,8 @@ impl<'a, M: Model> Search<'a, M> {
         search
     }
 
-    /// Finds the operations that have begun by each return, or at the same time, which the clock cannot order.
+    /// Finds the operations that have started by each return. This includes equal timestamps, which the clock cannot
+    /// order.
     fn find_concurrent(&mut self) {
         let mut by_start: Vec<u32> = (0..narrow(self.returning)).collect();
         by_start.sort_by_key(|&index| self.operations[index as usize].start);
@@ -159,7 +162,8 @@ impl<'a, M: Model> Search<'a, M> {
         }
     }
 
-    /// Marks a position as visited; `false`: an equal one that allows at least as much was explored before.
+    /// Marks a position as visited. Returns `false` if an equal position with at least the same choices was already
+    /// explored.
     fn visit(&mut self, frame: &Frame<M::State>) -> bool {
         let less = |sets: &Vec<Vec<u32>>| sets.iter().any(|set| is_subset(set, &frame.taken));
         if self.visited.get(&frame.position).is_some_and(less) {
@@ -178,7 +182,7 @@ impl<'a, M: Model> Search<'a, M> {
         true
     }
 
-    /// The conflict at the position on top of the stack.
+    /// Returns the conflict at the position on top of the stack.
     fn conflict(&self, stack: &[Frame<M::State>]) -> Option<Conflict<M::State>> {
         let position = &stack.last()?.position;
         let mut order: Vec<usize> = stack
@@ -192,7 +196,7 @@ impl<'a, M: Model> Search<'a, M> {
         Some(Conflict { stuck: self.given[position.returned as usize], order, state: position.state.clone() })
     }
 
-    /// The operations that can be linearized next: those that can change the state and whose answer fits.
+    /// Returns the candidates to linearize next: operations that can change the state and whose response matches it.
     fn options(&self, frame: &Frame<M::State>) -> Vec<u32> {
         let position = &frame.position;
         let index = position.returned as usize;
@@ -212,7 +216,8 @@ impl<'a, M: Model> Search<'a, M> {
             .filter_map(|other| {
                 let step = &self.operations[other as usize].step;
                 let after = self.model.apply(&position.state, step)?;
-                // First the operation that returns next, then one after which its answer fits, then others that return.
+                // Prefer the operation that returns next, then operations that make its response valid, then others
+                // that return.
                 let rank = if other == position.returned {
                     3
                 } else if self.model.apply(&after, wanted).is_some() && self.model.is_read(wanted) {
@@ -229,7 +234,7 @@ impl<'a, M: Model> Search<'a, M> {
         options.into_iter().map(|(_, other)| other).collect()
     }
 
-    /// Linearizes one operation; `None`: that is useless.
+    /// Linearizes one operation. Returns `None` if that is impossible or redundant.
     fn place(&self, from: &Frame<M::State>, choice: u32) -> Option<Frame<M::State>> {
         let before = &from.position;
         let step = &self.operations[choice as usize].step;
@@ -251,7 +256,7 @@ impl<'a, M: Model> Search<'a, M> {
         Some(self.settle(position, taken, vec![choice]))
     }
 
-    /// Linearizes every read whose answer fits, and moves on past the returns of linearized operations.
+    /// Linearizes every read whose response matches the state, and advances past the returns of linearized operations.
     fn settle(&self, mut position: Position<M::State>, taken: Vec<u32>, mut chosen: Vec<u32>) -> Frame<M::State> {
         while (position.returned as usize) < self.returning {
             let index = position.returned as usize;
@@ -287,7 +292,7 @@ fn insert(placed: &mut Vec<u32>, index: u32) {
     }
 }
 
-/// Whether all elements of one sorted list are in the other.
+/// Returns whether `of` is a subset of `all`. Both slices must be sorted.
 fn is_subset(of: &[u32], all: &[u32]) -> bool {
     let mut rest = all.iter();
     of.len() <= all.len() && of.iter().all(|index| rest.any(|other| other == index))

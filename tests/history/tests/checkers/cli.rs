@@ -1,4 +1,4 @@
-//! The command line of `maree-db-history`: exit codes and formats.
+//! Tests the exit codes and output formats of `maree-db-history`.
 
 use mareedb_history::generate::{Anomaly, Generator, Kind, Plan};
 use mareedb_history::{Operation, json};
@@ -6,30 +6,30 @@ use std::path::Path;
 use std::process::{Command, Output};
 
 fn run(arguments: &[&str], file: &Path) -> Output {
-    Command::new(env!("CARGO_BIN_EXE_maree-db-history")).args(arguments).arg(file).output().expect("it runs")
+    Command::new(env!("CARGO_BIN_EXE_maree-db-history")).args(arguments).arg(file).output().expect("failed to run maree-db-history")
 }
 
 fn write(file: &Path, operations: impl IntoIterator<Item = Operation>) {
     let mut bytes = Vec::new();
     for operation in operations {
-        json::write(&mut bytes, &operation).expect("written");
+        json::write(&mut bytes, &operation).expect("write failed");
     }
-    std::fs::write(file, bytes).expect("written");
+    std::fs::write(file, bytes).expect("write failed");
 }
 
 fn text(bytes: &[u8]) -> &str {
-    std::str::from_utf8(bytes).expect("text")
+    std::str::from_utf8(bytes).expect("invalid UTF-8")
 }
 
 #[test]
 fn the_exit_code_is_the_verdict() {
-    let folder = tempfile::tempdir().expect("a folder");
+    let folder = tempfile::tempdir().expect("failed to create a temporary directory");
     let file = folder.path().join("h.jsonl");
     write(&file, Generator::new(Plan::new(1, 2000)));
     for arguments in [&["check"][..], &["check", "--pieces", "3"], &["check", "--many-groups"]] {
         let output = run(arguments, &file);
         assert_eq!(output.status.code(), Some(0), "{}", text(&output.stdout));
-        assert!(text(&output.stdout).ends_with("Everything was checked and holds.\n"));
+        assert!(text(&output.stdout).ends_with("All checks passed.\n"));
     }
     let twice = Plan { kinds: vec![Kind::Counter], anomaly: Some(Anomaly::Twice), ..Plan::new(1, 2000) };
     write(&file, Generator::new(twice));
@@ -38,7 +38,7 @@ fn the_exit_code_is_the_verdict() {
     let document: serde_json::Value = serde_json::from_slice(&output.stdout).expect("JSON");
     assert_eq!(document["verdict"], "violated");
     let counter = document["reports"].as_array().expect("reports").iter().find(|report| report["checker"] == "counter");
-    let counter = counter.expect("a report of counters");
+    let counter = counter.expect("the counter report is missing");
     assert!(counter["violations_total"].as_u64() > Some(0), "{counter}");
     assert_eq!(counter["violations"][0]["operations"][0]["node"].as_str().map(|node| &node[..5]), Some("node-"));
     let one =
@@ -51,12 +51,12 @@ fn the_exit_code_is_the_verdict() {
 
 #[test]
 fn unreadable_files_and_wrong_arguments_are_errors() {
-    let folder = tempfile::tempdir().expect("a folder");
+    let folder = tempfile::tempdir().expect("failed to create a temporary directory");
     let file = folder.path().join("h.jsonl");
     let output = run(&["check"], &file);
     assert_eq!(output.status.code(), Some(2));
     assert!(text(&output.stderr).starts_with(&format!("error: {}: ", file.display())));
-    std::fs::write(&file, "\n{}\n").expect("written");
+    std::fs::write(&file, "\n{}\n").expect("write failed");
     for pieces in ["1", "2"] {
         let output = run(&["check", "--pieces", pieces], &file);
         assert_eq!(output.status.code(), Some(2));
@@ -70,7 +70,7 @@ fn unreadable_files_and_wrong_arguments_are_errors() {
 
 #[test]
 fn edn_of_everything_and_of_one_object() {
-    let folder = tempfile::tempdir().expect("a folder");
+    let folder = tempfile::tempdir().expect("failed to create a temporary directory");
     let file = folder.path().join("h.jsonl");
     write(&file, Generator::new(Plan::new(1, 500)));
     let all = run(&["edn"], &file);

@@ -1,4 +1,5 @@
-//! Long generated histories: those of a correct store pass, also with unknown outcomes, and each anomaly is found.
+//! Tests with long generated histories. A correct store must pass, even with unknown outcomes, and each anomaly must be
+//! detected.
 
 use mareedb_history::check::{self, Options};
 use mareedb_history::generate::{Anomaly, Generator, Kind, Plan};
@@ -19,10 +20,10 @@ fn a_correct_store_is_never_accused() {
         let reports = check::all(&history, &Options::default());
         assert_eq!(check::verdict(&reports), Verdict::Holds, "seed {seed}: {reports:#?}");
         for report in &reports {
-            assert!(report.operations > 50, "seed {seed}: {} saw too little", report.checker);
+            assert!(report.operations > 50, "seed {seed}: {} checked too few operations", report.checker);
         }
     }
-    assert!(unknown > 10_000, "unknown outcomes must be among them: {unknown}");
+    assert!(unknown > 10_000, "too few unknown outcomes: {unknown}");
 }
 
 #[test]
@@ -44,14 +45,15 @@ fn many_clients_on_few_objects() {
     }
 }
 
-/// In how many of 20 histories with an anomaly the first of these checkers finds a violation. No other checkers may find one.
+/// Generates 20 histories with the anomaly, and returns the number in which `checkers[0]` finds a violation. Only the
+/// listed checkers may report violations.
 fn caught(kind: Kind, anomaly: Anomaly, checkers: &[&str]) -> usize {
     (0..20)
         .filter(|seed| {
             let faulty = Plan { kinds: vec![kind], anomaly: Some(anomaly), ..plan(*seed) };
             let mut generator = Generator::new(faulty);
             let operations: Vec<_> = generator.by_ref().collect();
-            assert!(generator.planted() > 0, "the anomaly never struck");
+            assert!(generator.planted() > 0, "the anomaly was never injected");
             let reports = check::all(&crate::support::history(operations), &Options::default());
             let accusing: Vec<&str> = reports
                 .iter()
@@ -59,7 +61,7 @@ fn caught(kind: Kind, anomaly: Anomaly, checkers: &[&str]) -> usize {
                 .map(|report| report.checker)
                 .collect();
             for checker in &accusing {
-                assert!(checkers.contains(checker), "{checker} accuses a {anomaly:?}: {reports:#?}");
+                assert!(checkers.contains(checker), "{checker} unexpectedly reported a violation for {anomaly:?}: {reports:#?}");
             }
             accusing.contains(&checkers[0])
         })
@@ -105,18 +107,18 @@ fn each_planted_fault_is_caught() {
 
 #[test]
 fn a_history_in_pieces_has_the_same_results() {
-    let folder = tempfile::tempdir().expect("a folder");
+    let folder = tempfile::tempdir().expect("failed to create a temporary directory");
     let path = folder.path().join("history.jsonl");
     for anomaly in [None, Some(Anomaly::OldRevision), Some(Anomaly::LostWrite)] {
         let operations: Vec<_> = Generator::new(Plan { anomaly, ..plan(3) }).collect();
         let mut bytes = Vec::new();
         for operation in &operations {
-            json::write(&mut bytes, operation).expect("written");
+            json::write(&mut bytes, operation).expect("write failed");
         }
-        std::fs::write(&path, &bytes).expect("written");
+        std::fs::write(&path, &bytes).expect("write failed");
         let options = Options::default();
-        let whole = check::all(&History::new(operations).expect("a history"), &options);
-        let in_pieces = pieces::check(&path, 5, &options).expect("a history");
+        let whole = check::all(&History::new(operations).expect("the history should be valid"), &options);
+        let in_pieces = pieces::check(&path, 5, &options).expect("the history should be valid");
         for (one, other) in whole.iter().zip(&in_pieces) {
             assert_eq!(one.checker, other.checker);
             assert_eq!(one.objects, other.objects, "{}", one.checker);

@@ -1,4 +1,4 @@
-//! Invariants of BFT mode (docs/invariants.md), by what validators decide, send and show.
+//! Checks the invariants of BFT mode (docs/invariants.md) against the validators' decisions, messages and views.
 
 use crate::checks::Violation;
 use crate::plan::{Kind, Plan};
@@ -13,28 +13,28 @@ use mareedb_ipc::wire::lasting::tamperlock::Hash;
 use mareedb_ipc::wire::{NodeId, decode_record};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// A block's time may be so far ahead of the true one.
+/// How far a block's timestamp may be ahead of the true time.
 const AHEAD_MS_MAX: u64 = 5_000;
-/// Keys and leases live so much longer than their TTL, so blocks may count so much more time than has passed.
+/// The grace period that keys and leases get beyond their TTL. Blocks may overstate the elapsed time by this much.
 const GRACE_MS: u64 = 2_000;
-/// So many validators hold a vote that one of any quorum's answers has it (BFT-3).
+/// Once this many validators hold a vote, the responses of every quorum include it (BFT-3).
 const HOLDERS: usize = 3;
 
-/// What is kept of a decided block.
+/// The data retained for a decided block.
 struct Decided {
     block: Hash,
     numbers: BTreeMap<NodeId, u64>,
 }
 
-/// What was seen so far.
+/// Checks the BFT invariants against the blocks and votes observed so far.
 #[derive(Default)]
 pub struct Watch {
     blocks: BTreeMap<u64, Decided>,
-    /// The time of the first block, less the time of the run then.
+    /// The timestamp of the first block, minus the simulation time at which it was decided.
     epoch_ms: Option<u64>,
-    /// The lowest difference so far between the monotonic time of a block and the time of the run at its decision.
+    /// The smallest difference so far between a block's monotonic time and the simulation time at which it was decided.
     least_lead_ms: Option<u64>,
-    /// The first vote of each slot, and who has got it.
+    /// The first vote in each slot, and the nodes that have received it.
     votes: BTreeMap<Slot, (Vote, BTreeSet<usize>)>,
 }
 
@@ -42,9 +42,9 @@ fn require(holds: bool, id: &'static str, what: impl FnOnce() -> String) -> Resu
     holds.then_some(()).ok_or_else(|| Violation { id, what: what() })
 }
 
-/// Nodes get their ids in the order of their names.
+/// Converts a node id to its index. Nodes get their ids in the order of their names.
 fn number_of(node: NodeId) -> usize {
-    usize::try_from(node.0).expect("a few") - 1
+    usize::try_from(node.0).expect("node ids are small") - 1
 }
 
 fn has_old_disk(plan: &Plan) -> bool {
@@ -52,15 +52,15 @@ fn has_old_disk(plan: &Plan) -> bool {
 }
 
 impl Watch {
-    /// Checks the last block of a node, and what waits in its memory.
+    /// Checks a validator's latest block and the amount of data that it buffers.
     pub fn check_validator(&mut self, number: usize, validator: &Validator, now_ms: u64) -> Result<(), Violation> {
         let (tip, node) = (validator.tip(), number + 1);
         require(validator.fullness() <= 100, "BFT-14", || {
-            format!("node{node} keeps more of another node than it may")
+            format!("node{node} buffers more data from another node than the limit allows")
         })?;
         if let Some(known) = self.blocks.get(&tip.height) {
             return require(known.block == tip.block, "BFT-1", || {
-                format!("a fork: node{node} has another block at height {}", tip.height)
+                format!("fork: node{node} has a different block at height {}", tip.height)
             });
         }
         if tip.height == 0 {
@@ -68,22 +68,22 @@ impl Watch {
         }
         let true_ms = *self.epoch_ms.get_or_insert(tip.time_ms - now_ms) + now_ms;
         require(tip.time_ms <= true_ms + AHEAD_MS_MAX, "BFT-8", || {
-            format!("block {} is {} ms ahead", tip.height, tip.time_ms - true_ms)
+            format!("the timestamp of block {} is {} ms in the future", tip.height, tip.time_ms - true_ms)
         })?;
         if let Some(lead_ms) = tip.monotonic_ms.map(|ms| ms - now_ms) {
             let least_ms = *self.least_lead_ms.insert(self.least_lead_ms.map_or(lead_ms, |least| least.min(lead_ms)));
             require(lead_ms - least_ms <= GRACE_MS, "BFT-22", || {
-                format!("block {} counts {} ms that have not passed", tip.height, lead_ms - least_ms)
+                format!("block {} overstates the elapsed time by {} ms", tip.height, lead_ms - least_ms)
             })?;
         }
         let before = self.blocks.get(&(tip.height - 1)).into_iter().flat_map(|it| &it.numbers);
         let grows = |(author, last): (&NodeId, &u64)| tip.numbers.get(author).is_none_or(|now| now >= last);
-        require({ before }.all(grows), "BFT-12", || format!("block {} has a bundle again", tip.height))?;
+        require({ before }.all(grows), "BFT-12", || format!("block {} contains a duplicate bundle", tip.height))?;
         self.blocks.insert(tip.height, Decided { block: tip.block, numbers: tip.numbers.clone() });
         Ok(())
     }
 
-    /// Checks a frame that arrives: an honest node has one vote for each slot.
+    /// Checks on each delivered frame that an honest node casts only one vote per slot.
     pub fn check_frame(&mut self, plan: &Plan, (from, to): (usize, usize), frame: &Bytes) -> Result<(), Violation> {
         if plan.lie(from).is_some() {
             return Ok(());
@@ -104,11 +104,12 @@ impl Watch {
         }
         let id = if has_old_disk(plan) { "BFT-3" } else { "BFT-1" };
         require(has_old_disk(plan) && holders.len() < HOLDERS, id, || {
-            format!("node{} has signed twice for {:?}", from + 1, signed.slot())
+            format!("node{} signed two different votes for {:?}", from + 1, signed.slot())
         })
     }
 
-    /// Checks what an honest node shows: it accuses no honest one, and none has forgotten a vote.
+    /// Checks an honest node's view. It must not accuse another honest node, and no honest node may have forgotten a
+    /// vote.
     pub fn check_view(plan: &Plan, number: usize, view: &BftView) -> Result<(), Violation> {
         let is_checked = plan.lie(number).is_none() && !has_old_disk(plan);
         for validator in view.validators.iter().filter(|it| is_checked && plan.lie(number_of(it.node)).is_none()) {
@@ -119,7 +120,7 @@ impl Watch {
                 format!("node{by} accuses node{of}, which is honest: {:?}, {:?}", validator.fault, validator.abstains)
             })?;
             require(validator.abstains != Some(Abstention::StaleDisk), "BFT-2", || {
-                format!("node{of} has sent a vote that its journal lacks")
+                format!("node{of} sent a vote that is missing from its journal")
             })?;
         }
         Ok(())

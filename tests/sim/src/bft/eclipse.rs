@@ -1,4 +1,5 @@
-//! BFT-15: a node hears the honest ones late and the liars at once, while a client writes at another node and one reads at this one.
+//! BFT-15: an eclipse fault delays the messages from honest nodes to a victim, but not those from Byzantine nodes.
+//! Meanwhile, one client writes through another node and one reads from the victim.
 
 use crate::client::{self, Clients};
 use crate::cluster::Cluster;
@@ -6,7 +7,7 @@ use std::rc::Rc;
 
 const LATE_NS: u64 = 400_000_000;
 
-/// `false`: that node lies itself.
+/// Injects the fault. Returns `false` if the victim is itself Byzantine.
 pub fn strike(cluster: &Rc<Cluster>, clients: &Rc<Clients>, victim: usize, seed: u64) -> bool {
     let honest = (0..cluster.plan.nodes).filter(|node| *node != victim && cluster.plan.lie(*node).is_none());
     let honest: Vec<usize> = honest.collect();

@@ -1,4 +1,4 @@
-//! Runs in BFT mode: seven validators, of which up to two are faulty, beside the faults that all runs have.
+//! Simulation of BFT mode: seven validators, up to two of which are faulty, in addition to the usual faults.
 
 mod checks;
 mod eclipse;
@@ -14,31 +14,32 @@ use crate::plan::{Kind, Plan};
 use mareedb_consensusd::bft::byzantine::Lie;
 use mareedb_history::Random;
 
-/// The validators of a new cluster.
+/// Number of validators in a new cluster.
 const NODES: usize = 7;
 
-/// The nodes that may do anything: only they lie, lose their disks, or have wrong clocks.
+/// The nodes that may fail arbitrarily. Only these nodes misbehave, lose their disks, or have wrong clocks.
 #[derive(Clone, Debug)]
 pub struct Faulty(Vec<(usize, Option<Lie>)>);
 
 impl Faulty {
-    /// How a node lies.
+    /// Returns a node's Byzantine behaviour, if it has one.
     pub fn lie(&self, node: usize) -> Option<Lie> {
         self.0.iter().find(|(number, _)| *number == node)?.1
     }
 
-    /// Whether some node lies in this way.
+    /// Returns whether any node has this Byzantine behaviour.
     pub fn has_lie(&self, lie: Lie) -> bool {
         self.0.iter().any(|(_, own)| *own == Some(lie))
     }
 
-    /// One of them.
+    /// Picks a faulty node at random.
     pub fn any(&self, rng: &mut Random) -> usize {
         rng.pick(&self.0).0
     }
 }
 
-/// Draws the plan of a seed in BFT mode. Its runs are short: seven nodes have seven times the links of three.
+/// Generates the BFT plan for a seed. These runs are short, because seven nodes have seven times as many links as
+/// three.
 pub fn plan(seed: u64) -> Plan {
     let mut rng = Random::of(seed, 20);
     let raft = Plan::of(seed);
@@ -56,7 +57,7 @@ pub fn plan(seed: u64) -> Plan {
     if faulty.iter().all(|(_, lie)| *lie == Some(Lie::Behind)) {
         kinds.resize(2 * kinds.len(), Kind::Eclipse);
     }
-    // Alone, so that the others remember the votes that it forgets.
+    // Use `OldDisk` without other faults, so that the other nodes remember the votes that the restored node forgets.
     if rng.chance(50) {
         (kinds, faulty) = (vec![Kind::OldDisk], vec![(first, None)]);
     }
@@ -75,7 +76,7 @@ pub fn plan(seed: u64) -> Plan {
         byte_ns: 0,
         old: vec![false; NODES + spares],
         drift_ppm: (0..NODES).map(|_| rng.below(401).cast_signed() - 200).collect(),
-        // A block has to fit.
+        // A ring must be large enough for a block.
         ring_bytes: 256 << 10,
         seal_interval_ms: *rng.pick(&[0, 3_000, 86_400_000]),
         loss: None,

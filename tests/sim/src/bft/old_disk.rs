@@ -1,4 +1,4 @@
-//! BFT-3: a node comes back on an older copy of its disk, as from a snapshot of its machine.
+//! BFT-3: a node restarts with an older copy of its disk, as if restored from a VM snapshot.
 
 use crate::cluster::{Cluster, copy_dir};
 use crate::disk::LogDisk;
@@ -8,10 +8,11 @@ use std::path::Path;
 use std::rc::Rc;
 use std::time::Duration;
 
-/// For so long the others are heard late: the node would vote before it knows that it is behind.
+/// The delay on messages to the restored node, which gives it the chance to vote before it learns that it is behind.
 const SLOW: Duration = Duration::from_millis(700);
 
-/// Copies a node's disk now, and puts the copy back a moment later. `false`: that is under way already.
+/// Copies a node's disk now and restores the copy shortly afterwards. Returns `false` if this fault is already in
+/// progress.
 pub fn strike(cluster: &Rc<Cluster>, number: usize, rng: &mut Random) -> bool {
     let node = &cluster.nodes[number];
     let dir = Path::new(&node.first_config.server.data_dir).to_owned();
@@ -26,21 +27,21 @@ pub fn strike(cluster: &Rc<Cluster>, number: usize, rng: &mut Random) -> bool {
     let (cluster, age) = (cluster.clone(), Duration::from_millis(rng.within(50..600)));
     cluster.world.clone().spawn(None, async move {
         Timer::after(age).await;
-        cluster.world.note(|| format!("node{} is back on an old disk", number + 1));
+        cluster.world.note(|| format!("node{} restarts with an old copy of its disk", number + 1));
         cluster.kill_node(number, false);
         cluster.nodes[number].disk.copy_from(&disk);
-        std::fs::remove_dir_all(&dir).expect("its directory");
+        std::fs::remove_dir_all(&dir).expect("failed to remove the data directory");
         copy_dir(&kept, &dir);
         let slow = |by: Duration| {
             for other in 0..cluster.nodes.len() {
-                cluster.network.borrow_mut().slow(other, number, u64::try_from(by.as_nanos()).expect("short"));
+                cluster.network.borrow_mut().slow(other, number, u64::try_from(by.as_nanos()).expect("the delay fits in a u64"));
             }
         };
         slow(SLOW);
         cluster.power_on(number);
         Timer::after(SLOW).await;
         slow(Duration::ZERO);
-        std::fs::remove_dir_all(&kept).expect("the copy");
+        std::fs::remove_dir_all(&kept).expect("failed to remove the copy of the data directory");
     });
     true
 }

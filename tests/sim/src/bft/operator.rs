@@ -1,4 +1,4 @@
-//! The operators of the honest nodes add the spare one, in half of the runs in the place of a faulty one.
+//! Simulates the operators of the honest nodes, who add the spare node. In half of the runs, it replaces a faulty node.
 
 use crate::cluster::Cluster;
 use crate::gateway;
@@ -9,7 +9,7 @@ use mareedb_ipc::world::Timer;
 use std::rc::Rc;
 use std::time::Duration;
 
-/// Approves again and again until the node is a member: a restart forgets an approval.
+/// Repeats the approvals until the spare node is a member, because a restart discards an approval.
 pub async fn run(cluster: Rc<Cluster>, seed: u64) {
     let (Some(faulty), true) = (&cluster.plan.bft, cluster.plan.spares > 0) else {
         return;

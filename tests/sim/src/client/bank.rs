@@ -1,5 +1,5 @@
-//! Transactions over several keys (TXN-1): a bank whose accounts are keys. A transfer writes two accounts if they have not changed since it read
-//! them; a read gets all accounts at one revision.
+//! A bank workload for multi-key transactions (TXN-1), in which each account is a key. A transfer writes two accounts
+//! if they are unchanged since it read them. A read fetches all accounts at one revision.
 
 use super::request::WriteResult;
 use super::routes::range;
@@ -11,12 +11,12 @@ use std::collections::BTreeMap;
 
 /// Name of the bank in the history.
 const BANK: &str = "bank";
-/// Prefix of the accounts' keys, and the first key after all of them.
+/// The prefix of the account keys, and the exclusive end of their range.
 const KEYS: (&str, &str) = ("bank.", "bank/");
 const ACCOUNTS: [&str; 4] = ["a", "b", "c", "d"];
-/// Balance of each account at first.
+/// The initial balance of each account.
 const OPENED_WITH: i64 = 100;
-/// Attempts of a transfer whose accounts change meanwhile.
+/// Maximum number of attempts for a transfer whose accounts are modified concurrently.
 const ATTEMPTS: usize = 3;
 
 fn key(account: &str) -> Bytes {
@@ -33,15 +33,15 @@ fn compare(account: &str, target: CompareTarget) -> Compare {
 
 fn balance(item: &Item) -> i64 {
     let text = std::str::from_utf8(&item.value).ok();
-    text.and_then(|text| text.parse().ok()).expect("only numbers are written")
+    text.and_then(|text| text.parse().ok()).expect("an account should contain a number")
 }
 
-/// The bounds of the accounts' keys.
+/// Returns the key range of the accounts.
 fn bounds() -> (Bytes, Bytes) {
     (KEYS.0.into(), KEYS.1.into())
 }
 
-/// A transfer between two accounts as they were read.
+/// A transfer, with the state in which its two accounts were read.
 struct Transfer<'a> {
     from: &'a Item,
     to: &'a Item,
@@ -50,7 +50,7 @@ struct Transfer<'a> {
 }
 
 impl Transfer<'_> {
-    /// Writes only if both accounts are unchanged, and finally reads the payer.
+    /// Builds a transaction that writes only if both accounts are unchanged, and then reads the payer's account.
     fn txn(&self) -> Txn {
         let (from, to) = self.names;
         let unchanged = |item: &Item| CompareTarget::ModRevision(item.mod_revision.0);
@@ -66,7 +66,7 @@ impl Transfer<'_> {
         }
     }
 
-    /// Whether a result is possible: a transaction reads its own writes, at its revision.
+    /// Returns whether the result is valid. A transaction must read its own writes, at its own revision.
     fn fits(&self, result: &TxnResult) -> bool {
         match &result.results[..] {
             [OpResult::Put, OpResult::Put, OpResult::Get { item: Some(item) }] if result.succeeded => {
@@ -88,7 +88,7 @@ impl Client {
         self.accounts(consistency).await;
     }
 
-    /// One client opens the accounts, and again only if that certainly had no effect.
+    /// Opens the accounts. Only one client does this, and it retries only if the attempt definitely had no effect.
     pub(super) async fn open(&mut self) {
         let txn = Txn {
             compare: vec![compare(ACCOUNTS[0], CompareTarget::Version(0))],
@@ -116,7 +116,7 @@ impl Client {
         let amount = self.rng.within(1..40).cast_signed();
         let start_ns = self.cluster.world.now_ns();
         let call = Call::Transfer { bank: BANK.into(), from: names.0.into(), to: names.1.into(), amount };
-        let mut outcome = Outcome::Failed("the accounts change all the time".into());
+        let mut outcome = Outcome::Failed("too many conflicts".into());
         for _ in 0..ATTEMPTS {
             let (done, again) = self.try_transfer(names, amount).await;
             outcome = done;
@@ -137,10 +137,10 @@ impl Client {
         };
         let find = |name| items.iter().find(|item| item.key == key(name));
         let (Some(from), Some(to)) = (find(names.0), find(names.1)) else {
-            return (Outcome::Failed("not open".into()), false);
+            return (Outcome::Failed("the bank is not open".into()), false);
         };
         if balance(from) < amount {
-            return (Outcome::Failed("too little".into()), false);
+            return (Outcome::Failed("insufficient funds".into()), false);
         }
         let transfer = Transfer { from, to, names, amount };
         let result = match self.send(transfer.txn(), EPOCH, None).await {
@@ -149,11 +149,11 @@ impl Client {
             WriteResult::Unknown(why) => return (Outcome::Unknown(why), false),
         };
         if !transfer.fits(&result) {
-            let what = format!("client{}: a transfer answered {result:?}", self.number);
+            let what = format!("client{}: a transfer returned an invalid result: {result:?}", self.number);
             self.cluster.violated("TXN-1", what);
         }
         if !result.succeeded {
-            return (Outcome::Failed("the accounts have changed".into()), true);
+            return (Outcome::Failed("the accounts were modified concurrently".into()), true);
         }
         let revision = Some(result.revision.0);
         (Outcome::Ok(Answer::Written { revision }), false)
@@ -174,7 +174,7 @@ impl Client {
                     let name = String::from_utf8_lossy(&item.key[KEYS.0.len()..]).into_owned();
                     (name, balance(item))
                 };
-                // A probe may have written between them.
+                // A probe may have written a key between the accounts.
                 let is_account = |item: &&Item| ACCOUNTS.iter().any(|name| item.key == key(name));
                 let balances: BTreeMap<String, i64> = items.iter().filter(is_account).map(named).collect();
                 Outcome::Ok(Answer::Accounts { balances })
@@ -211,10 +211,10 @@ mod tests {
         let read = |item| OpResult::Get { item: Some(item) };
         let wrote = |item| answer(true, vec![OpResult::Put, OpResult::Put, read(item)]);
         assert!(transfer.fits(&wrote(item("a", 70, 9))));
-        assert!(!transfer.fits(&wrote(item("a", 100, 9))), "its own write is not seen");
-        assert!(!transfer.fits(&wrote(item("a", 70, 8))), "two revisions");
+        assert!(!transfer.fits(&wrote(item("a", 100, 9))), "the transaction must read its own write");
+        assert!(!transfer.fits(&wrote(item("a", 70, 8))), "the read and the write must have the same revision");
         assert!(transfer.fits(&answer(false, vec![read(item("a", 100, 6))])));
         let both = vec![OpResult::Put, OpResult::Put, read(item("a", 70, 9))];
-        assert!(!transfer.fits(&answer(false, both)), "done and not done");
+        assert!(!transfer.fits(&answer(false, both)), "a failed transaction must not write");
     }
 }

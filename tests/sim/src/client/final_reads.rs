@@ -1,4 +1,5 @@
-//! Reads all keys at the end, when all replicas are equal: a write that was lost or applied twice late in the run would not show otherwise.
+//! Reads all keys at the end of a run, after the replicas have converged. This exposes writes that were lost or applied
+//! twice late in the run.
 
 use super::{AT_BORDER, COUNTER, Client, Clients, LAST, ONCE, STRAY, get, value_and_revision};
 use crate::cluster::Cluster;
@@ -8,7 +9,7 @@ use mareedb_ipc::wire::lasting::command::Item;
 use std::collections::BTreeSet;
 use std::rc::Rc;
 
-/// Reads every key that the history names.
+/// Reads every key that appears in the history.
 pub async fn read_all(cluster: Rc<Cluster>, clients: Rc<Clients>, seed: u64) {
     let mut client = Client::new(cluster, clients.clone(), seed, LAST);
     let mut keys: BTreeSet<String> = BTreeSet::from([STRAY.to_owned(), COUNTER.to_owned()]);
@@ -30,16 +31,16 @@ pub async fn read_all(cluster: Rc<Cluster>, clients: Rc<Clients>, seed: u64) {
     clients.read.set(true);
 }
 
-/// The violation that a key shows by itself at the end, whatever replies its clients got.
+/// Returns the violation that a key's final state proves, regardless of the responses that clients received.
 fn violation(key: &str, item: &Item) -> Option<(&'static str, String)> {
     if key == STRAY {
-        let what = "a write that was routed by another range epoch took effect".to_owned();
+        let what = "a write with the wrong range epoch took effect".to_owned();
         return Some(("EPOCH", what));
     }
     if key == INVENTED {
-        return Some(("INVENTED", "a liar has written in the name of another node".into()));
+        return Some(("INVENTED", "a Byzantine node forged a write from another node".into()));
     }
-    // Such a key is written once, and never deleted.
+    // These keys are written once and never deleted.
     if key.starts_with(ONCE) && !key.ends_with(AT_BORDER) && item.version != 1 {
         let what = format!("the write of {key} with an idempotency key took effect {} times", item.version);
         return Some(("ONCE-1", what));
@@ -51,7 +52,7 @@ impl Client {
     async fn read_finally(&mut self, key: &str) {
         let start_ns = self.cluster.world.now_ns();
         let items = loop {
-            // Without a limit here: the run has one for all of this.
+            // No timeout is needed here, because the run has a deadline for all final reads.
             if let Ok(items) = self.read(&get(key, None)).await {
                 break items;
             }

@@ -1,7 +1,8 @@
-//! Clients: each does one operation at a time, until it has a reply or gives up, and records the outcome.
+//! Simulated clients. Each performs one operation at a time, waits until it has a reply or gives up, and records the
+//! outcome.
 //!
-//! Some of them share a session, as the requests of one gateway do, so that it has several requests at once. Operations are drawn in
-//! `Client::run_operation`.
+//! Some clients share a session, as the requests of one gateway do, so a session can have several requests in flight.
+//! `Client::run_operation` picks the operations.
 
 mod bank;
 mod final_reads;
@@ -30,49 +31,49 @@ use std::rc::Rc;
 use std::time::Duration;
 use txn::{outcome_of, txn_of};
 
-/// How often a write with an idempotency key is sent in all.
+/// Total number of times that a write with an idempotency key is sent.
 const REPEATS: usize = 3;
-/// Longest pause before it is sent again, in milliseconds.
+/// Maximum pause before a write with an idempotency key is resent, in milliseconds.
 const REPEAT_PAUSE_MS: u64 = 4_000;
-/// Prefix of the keys of such writes. The version of each key shows how often its write took effect.
+/// The key prefix for writes with an idempotency key. Each key's version counts how often its write took effect.
 const ONCE: &str = "once.";
 const COUNTER: &str = "counter";
 /// The key that only commands with a stale epoch write.
 const STRAY: &str = "stray";
-/// Follows a border in the key that probes its partition: no other key is between them.
+/// The suffix that turns a partition boundary into the partition's probe key. No other key sorts between the two.
 const AT_BORDER: char = ' ';
-/// Number of the client that writes after the faults.
+/// The id of the client that writes after the faults have ended.
 pub const PROBE: usize = 99;
-/// Number of the client that writes while no node can connect to the leader.
+/// The id of the client that writes while no node can connect to the leader.
 pub const PROBE_PAST: usize = 97;
-/// Number of the client that writes while the leader is cut off.
+/// The id of the client that writes while the leader is isolated.
 const WRITER: usize = 96;
-/// Number of the client that reads at the leader meanwhile.
+/// The id of the client that reads from the isolated leader.
 const READER: usize = 95;
-/// The history numbers these two clients from here on.
+/// The first process number in the history for `WRITER` and `READER` clients.
 const TEMPORARY: u64 = 1_000;
-/// Number of the client that reads everything at the end.
+/// The id of the client that performs the final reads.
 const LAST: usize = 98;
-/// The epoch of a range that was never split. Of the others only the keys count.
+/// The epoch of a range that was never split. For other ranges, only the keys are checked.
 const EPOCH: u64 = 1;
-/// Revisions that a client remembers, to read the past.
+/// Number of revisions that a client remembers for historical reads.
 const REVISIONS_MAX: usize = 32;
 
-/// Some clients, in BFT mode the node that they talk to, and a partition.
+/// Identifies a shared session: a group of clients, their node in BFT mode, and a partition.
 type Sharers = (usize, Option<NodeId>, GroupId);
 
 /// State that the clients share.
 #[derive(Default)]
 pub struct Clients {
-    /// Whether the clients are to begin no more operations.
+    /// Whether the clients should stop starting operations.
     pub over: Cell<bool>,
-    /// Number of clients that are in an operation.
+    /// Number of clients with an operation in progress.
     pub busy: Cell<usize>,
     /// When the last probe was acknowledged, in nanoseconds.
     pub probed_ns: Cell<Option<u64>>,
-    /// The next number for such a client.
+    /// The next number for a temporary `WRITER` or `READER` client.
     temporary: Cell<u64>,
-    /// Whether all keys were read at the end.
+    /// Whether the final reads have completed.
     pub read: Cell<bool>,
     /// Whether the bank was opened, or may have been.
     opened: Cell<bool>,
@@ -86,7 +87,7 @@ impl Clients {
         sessions.entry(sharers).or_insert_with(|| Session::new(sharers.1)).clone()
     }
 
-    /// A number for a client that writes at most two values.
+    /// Allocates a number for a temporary client, which writes at most two values.
     fn next_temporary(&self) -> u64 {
         self.temporary.replace(self.temporary.get() + 2)
     }
@@ -96,22 +97,22 @@ struct Client {
     cluster: Rc<Cluster>,
     clients: Rc<Clients>,
     number: usize,
-    /// Its number in the history, where two operations of one process never overlap.
+    /// The client's process number in the history. Operations of one process must not overlap.
     process: u64,
     rng: Random,
     session: Rc<Session>,
     routes: Routes,
-    /// The node that it takes for the leader.
+    /// The node that the client believes to be the leader.
     leader: usize,
-    /// Whether it stays with that node, whose session it uses.
+    /// Whether the client must stay with its current node, because it uses that node's session.
     is_pinned: bool,
     values: u64,
     known: Vec<Option<String>>,
-    /// Revisions from its last replies, in order.
+    /// The revisions from the most recent replies, oldest first.
     revisions: Vec<u64>,
 }
 
-/// Runs a client until [`Clients::over`] is set.
+/// Runs a client until [`Clients::stopping`] is set.
 pub async fn run(cluster: Rc<Cluster>, clients: Rc<Clients>, seed: u64, number: usize) {
     let mut client = Client::new(cluster, clients.clone(), seed, number);
     while !clients.over.get() {
@@ -126,11 +127,11 @@ pub async fn run(cluster: Rc<Cluster>, clients: Rc<Clients>, seed: u64, number: 
     }
 }
 
-/// Writes a key at a node, and after the acknowledgement again, at any node.
+/// Writes `k0` through `node`, and after the acknowledgement writes it again through any node.
 pub async fn write_twice(cluster: Rc<Cluster>, clients: Rc<Clients>, seed: u64, node: usize) {
     let mut client = Client::new(cluster, clients.clone(), seed, WRITER);
     client.leader = node;
-    // The client of an earlier fault may still be writing, so that this one needs other values and another number.
+    // A client from an earlier fault may still be writing, so this one needs its own values and process number.
     client.values = clients.next_temporary();
     client.process = TEMPORARY + client.values;
     clients.busy.set(clients.busy.get() + 1);
@@ -139,7 +140,7 @@ pub async fn write_twice(cluster: Rc<Cluster>, clients: Rc<Clients>, seed: u64, 
     clients.busy.set(clients.busy.get() - 1);
 }
 
-/// Reads that key at a node for so many nanoseconds.
+/// Reads `k0` from `node` repeatedly for `for_ns` nanoseconds.
 pub async fn read_at(cluster: Rc<Cluster>, clients: Rc<Clients>, seed: u64, node: usize, for_ns: u64) {
     let end = cluster.world.now_ns() + for_ns;
     let mut client = Client::new(cluster, clients.clone(), seed, READER);
@@ -159,7 +160,7 @@ pub async fn read_at(cluster: Rc<Cluster>, clients: Rc<Clients>, seed: u64, node
     clients.busy.set(clients.busy.get() - 1);
 }
 
-/// Writes again and again until a write is acknowledged, in each partition.
+/// Writes to each partition, retrying until the write is acknowledged.
 pub async fn probe(cluster: Rc<Cluster>, clients: Rc<Clients>, seed: u64, number: usize) {
     let mut client = Client::new(cluster, clients.clone(), seed, number);
     client.write_until_acknowledged("probe").await;
@@ -173,17 +174,17 @@ pub async fn probe(cluster: Rc<Cluster>, clients: Rc<Clients>, seed: u64, number
     clients.probed_ns.set(Some(client.cluster.world.now_ns()));
 }
 
-/// This node, or the next one that does not lie: a plain client trusts the node that it talks to.
+/// Returns the first honest node at or after `from`. An ordinary client trusts the node that it connects to.
 fn trusted_node(cluster: &Cluster, from: usize) -> usize {
     let mut nodes = (0..cluster.nodes.len()).cycle().skip(from);
-    nodes.find(|node| cluster.plan.lie(*node).is_none()).expect("most are honest")
+    nodes.find(|node| cluster.plan.lie(*node).is_none()).expect("at least one node is honest")
 }
 
 fn get(key: &str, revision: Option<u64>) -> Query {
     Query::Get { key: Bytes::copy_from_slice(key.as_bytes()), revision: revision.map(Revision) }
 }
 
-/// The result of reading one key, for the history.
+/// Converts the result of a single-key read to the form used in the history.
 fn value_and_revision(items: Vec<Item>) -> (Option<String>, Option<u64>) {
     let item = items.into_iter().next();
     let revision = item.as_ref().map(|item| item.mod_revision.0);
@@ -212,7 +213,7 @@ impl Client {
     }
 
     async fn run_operation(&mut self) {
-        // Every other client often asks another node than the one that it knows.
+        // Odd-numbered clients often contact a random node instead of the known leader.
         if self.number % 2 == 1 && self.rng.chance(500) {
             self.try_another_node();
         }
@@ -267,7 +268,7 @@ impl Client {
         outcome_of(call, result)
     }
 
-    /// A revision that this client knows, or the one before it.
+    /// Picks a revision that this client has seen, or the one before it.
     fn past_revision(&mut self) -> Consistency {
         if self.revisions.is_empty() {
             return Consistency::Linearizable;
@@ -300,12 +301,12 @@ impl Client {
         self.record(start_ns, Call::Get { key, consistency }, outcome);
     }
 
-    /// Adds an operation, which ends now, to the history.
+    /// Adds an operation to the history, with the current time as its end.
     fn record(&mut self, start_ns: u64, call: Call, outcome: Outcome) {
         let end_ns = self.cluster.world.now_ns();
         self.cluster.world.trace.note(end_ns, || {
             let text = format!("client{}: {call:?} -> {outcome:?}", self.number);
-            // The padding of values is left out.
+            // Omit the padding of values.
             text.replace(&"x".repeat(self.cluster.plan.value_bytes.max(1)), "")
         });
         let operation = Operation {
@@ -329,7 +330,7 @@ impl Client {
         self.cluster.history.borrow_mut().push(operation);
     }
 
-    /// A value that no other write has.
+    /// Returns a unique value.
     fn value(&mut self) -> String {
         self.values += 1;
         let mut value = format!("{}.{}", self.number, self.values);
@@ -340,7 +341,7 @@ impl Client {
         value
     }
 
-    /// Increments a counter: reads it, and writes it by compare-and-swap, until that succeeds.
+    /// Increments the counter with a read followed by a compare-and-swap, retrying on conflict.
     async fn increment(&mut self) {
         let start_ns = self.cluster.world.now_ns();
         let call = Call::Increment { counter: COUNTER.into(), amount: 1 };
@@ -364,8 +365,8 @@ impl Client {
         self.record(start_ns, call, outcome);
     }
 
-    /// Sends a write with an idempotency key several times, as new requests. All replies have to be equal, and the version of the key
-    /// shows how often the write took effect. In the history it is one operation.
+    /// Sends a write with an idempotency key several times, as separate requests. All replies must be equal, and the
+    /// key's version reveals how often the write took effect. The history records a single operation.
     async fn repeat_write(&mut self) {
         let value = self.value();
         let number = format!("{}.{}", self.number, self.values);
@@ -373,7 +374,7 @@ impl Client {
         let key = IdempotencyKey { key: number, fingerprint: 1 };
         let start_ns = self.cluster.world.now_ns();
         let mut first = None;
-        let mut unanswered = Outcome::Failed("refused each time".into());
+        let mut unanswered = Outcome::Failed("every attempt was rejected".into());
         for _ in 0..REPEATS {
             match (self.send(txn_of(&call), EPOCH, Some(&key)).await, &first) {
                 (WriteResult::Done(result), None) => {
@@ -382,7 +383,7 @@ impl Client {
                     self.record(start_ns, call.clone(), outcome);
                 }
                 (WriteResult::Done(result), Some(first)) if *first != result => {
-                    let what = format!("client{}: {first:?}, then {result:?}", self.number);
+                    let what = format!("client{}: an idempotent write returned {first:?}, then {result:?}", self.number);
                     self.cluster.violated("ONCE-1", what);
                 }
                 (WriteResult::Unknown(why), _) => unanswered = Outcome::Unknown(why),
@@ -390,7 +391,7 @@ impl Client {
             }
             let pause = self.rng.below(REPEAT_PAUSE_MS);
             Timer::after(Duration::from_millis(pause)).await;
-            // Else the partition that it asked before would answer, also after a split.
+            // Without a refresh, the same partition would respond again, even after a split.
             if self.is_partitioned() && self.rng.chance(700) {
                 self.learn_borders();
             }
@@ -407,7 +408,7 @@ impl Client {
             ..Txn::default()
         };
         if let WriteResult::Done(_) = self.send(txn, EPOCH + 1, None).await {
-            let what = "a write that was routed by another range epoch was carried out".to_owned();
+            let what = "a write with the wrong range epoch was executed".to_owned();
             self.cluster.violated("EPOCH", what);
         }
     }

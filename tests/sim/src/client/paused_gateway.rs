@@ -1,4 +1,5 @@
-//! A gateway that pauses before it passes a request on: when it goes on, the client has given up, and others have written the same key (ONCE-2).
+//! Models a gateway that pauses before forwarding a request. By the time it resumes, the client has given up and other
+//! clients have written the same key (ONCE-2).
 
 use super::request::{GOOD_FOR, Reply};
 use super::session::Session;
@@ -10,16 +11,17 @@ use mareedb_ipc::wire::lasting::command::{Command, encode_command};
 use mareedb_ipc::world::Timer;
 use std::time::Duration;
 
-/// Longest pause of the gateway.
+/// Maximum duration of the pause.
 const PAUSE_MS: u64 = 8_000;
-/// Number of nodes to which it sends the request afterwards.
+/// Maximum number of nodes that the gateway tries after the pause.
 const ATTEMPTS: usize = 3;
 
 impl Client {
     /// Writes a key through a gateway that pauses.
     pub(super) async fn write_through_paused_gateway(&mut self, which: usize) {
         self.route(format!("k{which}").as_bytes());
-        // In a session of its own: by the next request of a shared one the group would know that this request was given up.
+        // Use a separate session. In a shared one, the next request would tell the group that this request was
+        // abandoned.
         let own = Session::new(self.pin());
         let shared = std::mem::replace(&mut self.session, own);
         if self.open_session().await {
@@ -36,11 +38,11 @@ impl Client {
             idempotency: None,
             txn: txn_of(&call),
         });
-        // The gateway knows the nodes' clocks from before the pause.
+        // The gateway's readings of the nodes' clocks predate the pause.
         let nodes = 0..self.cluster.nodes.len();
         let clocks: Vec<u64> = nodes.map(|at| self.cluster.world.up_us_of(at)).collect();
         let start_ns = self.cluster.world.now_ns();
-        let given_up = Outcome::Unknown("its gateway stands still".into());
+        let given_up = Outcome::Unknown("the gateway is paused".into());
         self.record(start_ns, call, given_up);
         let pause = Duration::from_millis(self.rng.below(PAUSE_MS));
         Timer::after(pause).await;

@@ -1,4 +1,4 @@
-//! Requests of a client, with gatewayd's rules for retries and unknown outcomes.
+//! Client requests, following gatewayd's rules for retries and unknown outcomes.
 
 use super::{Client, EPOCH, trusted_node};
 use crate::gateway;
@@ -12,24 +12,24 @@ use mareedb_ipc::wire::{NodeId, decode};
 use mareedb_ipc::world::Timer;
 use std::time::Duration;
 
-/// How long a client waits for a reply. Often less than an election takes, so that a client of a leader that is cut off asks
-/// other nodes while that one still takes itself for the leader.
+/// How long a client waits for a reply. This is often shorter than an election, so the client of an isolated leader
+/// tries other nodes while that node still believes that it leads.
 const PATIENCE_MS: std::ops::Range<u64> = 150..1_500;
 
-/// Time within which a command has to be proposed; the same as in gatewayd.
+/// The time within which a command must be proposed, as in gatewayd.
 pub(super) const GOOD_FOR: Duration = Duration::from_secs(1);
 
-/// How long a client tries before it gives up.
+/// How long a client normally retries before it gives up.
 const LONG_MS: std::ops::Range<u64> = 2_000..15_000;
-/// The same for one that gives up soon.
+/// How long a client with a short deadline retries before it gives up.
 const SOON_MS: std::ops::Range<u64> = 10..1_000;
 
-/// Attempts of a write that partitions refuse, since they are being split.
+/// Maximum number of attempts for a write that partitions reject because of a split.
 const ROUTES_MAX: usize = 20;
-/// Why a partition has refused a write that does not belong there, or not now.
-const WRONG_EPOCH: &str = "another epoch";
+/// The rejection reason for a write that reached the wrong partition, or a partition that is being split.
+const WRONG_EPOCH: &str = "wrong epoch";
 
-/// The first key that a query is about.
+/// Returns the first key that a query covers.
 fn first_key(query: &Query) -> &[u8] {
     match query {
         Query::Get { key, .. } => key,
@@ -41,25 +41,25 @@ fn first_key(query: &Query) -> &[u8] {
 /// The result of a command.
 pub(super) enum WriteResult {
     Done(TxnResult),
-    /// It had no effect, and will have none.
+    /// The command had no effect and never will.
     Refused(String),
-    /// It may have had an effect, or may still have one.
+    /// The command may have taken effect, or may still do so.
     Unknown(String),
 }
 
 /// The reply to one call.
 pub(super) enum Reply {
     Received(FromConsensus),
-    /// No reply came in time.
+    /// The call timed out.
     Lost,
-    /// The node's gatewayd does not run.
+    /// The node's gatewayd is not running.
     Unsent,
 }
 
-/// Attempts to propose one command, none of which gave an outcome.
+/// Tracks the attempts to propose a command that produced no outcome.
 #[derive(Default)]
 struct Attempts {
-    /// Whether one of them may be in a log.
+    /// Whether any attempt may have reached a log.
     uncertain: bool,
     refusal: String,
 }
@@ -75,19 +75,20 @@ impl Attempts {
     }
 
     fn unsent(&mut self) {
-        self.refusal = "gatewayd does not run".into();
+        self.refusal = "gatewayd is not running".into();
     }
 
     fn given_up(self) -> WriteResult {
         if self.uncertain {
-            WriteResult::Unknown("no answer in time".into())
+            WriteResult::Unknown("timed out".into())
         } else {
             WriteResult::Refused(self.refusal)
         }
     }
 }
 
-/// Whether a command with this error is in no log and never will be. gatewayd has the same rule (`core/answers.rs`, docs/errors.md).
+/// Returns whether the error guarantees that the command is not in any log and never will be. gatewayd uses the same
+/// rule (see docs/errors.md).
 fn is_certain(error: &ConsensusError) -> bool {
     !matches!(error, ConsensusError::Uncertain)
 }
@@ -110,12 +111,12 @@ impl Client {
         result
     }
 
-    /// PART-4: a write goes to another partition only when the first one has refused it.
+    /// PART-4: a write is sent to another partition only after the previous one has rejected it.
     async fn send_to_partition(&mut self, txn: Txn, key: Option<&IdempotencyKey>) -> WriteResult {
         let first = txn.ops().find_map(|op| Some(op.keys()?.0.clone())).unwrap_or_default();
         for _ in 0..ROUTES_MAX {
             if !txn.is_within(&self.route(&first)) {
-                return WriteResult::Refused("it spans partitions".into());
+                return WriteResult::Refused("the transaction spans partitions".into());
             }
             match self.send_in_session(txn.clone(), EPOCH, key).await {
                 WriteResult::Refused(why) if why == WRONG_EPOCH => {
@@ -128,7 +129,7 @@ impl Client {
         WriteResult::Refused(WRONG_EPOCH.into())
     }
 
-    /// In BFT mode: stays with its present node, and takes a session of that one. Returns the node.
+    /// In BFT mode, pins the client to its current node, switches to a session of that node, and returns the node's id.
     pub(super) fn pin(&mut self) -> Option<NodeId> {
         self.cluster.plan.bft.as_ref()?;
         let node = Some(NodeId(self.leader as u64 + 1));
@@ -140,7 +141,7 @@ impl Client {
 
     async fn send_in_session(&mut self, txn: Txn, epoch: u64, key: Option<&IdempotencyKey>) -> WriteResult {
         if !self.open_session().await {
-            return WriteResult::Refused("no session".into());
+            return WriteResult::Refused("failed to open a session".into());
         }
         let session = self.session.clone();
         let origin = session.begin();
@@ -151,22 +152,22 @@ impl Client {
             Ok(Outcome::Done(result)) => WriteResult::Done(result),
             Ok(Outcome::WrongEpoch { .. }) => WriteResult::Refused(WRONG_EPOCH.into()),
             Ok(Outcome::SessionUnknown) => {
-                // A run is shorter than the time after which an unused session expires.
+                // A run is too short for an idle session to expire.
                 session.forgotten(origin.session);
-                let what = format!("client{}: its session is forgotten", self.number);
+                let what = format!("client{}: the group has lost the client's session", self.number);
                 self.cluster.violated("ONCE-1", what);
-                WriteResult::Unknown("the session is gone".into())
+                WriteResult::Unknown("unknown session".into())
             }
             Ok(other) => {
-                let what = format!("client{} got {other:?}", self.number);
+                let what = format!("client{} got an unexpected outcome: {other:?}", self.number);
                 self.cluster.violated("ANSWER", what);
-                WriteResult::Unknown("something else".into())
+                WriteResult::Unknown("unexpected outcome".into())
             }
             Err(result) => result,
         }
     }
 
-    /// Opens the session, unless it is open. `false`: it cannot be opened now.
+    /// Opens the session if necessary. Returns `false` if it cannot be opened now.
     pub(super) async fn open_session(&mut self) -> bool {
         let session = self.session.clone();
         if session.unopened().is_none() {
@@ -187,7 +188,8 @@ impl Client {
         open
     }
 
-    /// Proposes a command until there is an outcome, or the client gives up: then it counts as refused only if each attempt was.
+    /// Proposes a command until it has an outcome or the client gives up. In the latter case, the command counts as
+    /// rejected only if every attempt was rejected.
     pub(super) async fn propose(&mut self, command: Bytes) -> Result<Outcome, WriteResult> {
         let limit = self.limit();
         let mut attempts = Attempts::default();
@@ -224,12 +226,12 @@ impl Client {
         }
     }
 
-    /// Reads linearizably.
+    /// Performs a linearizable read.
     pub(super) async fn read(&mut self, query: &Query) -> Result<Vec<Item>, String> {
         Ok(self.read_page(query).await?.items)
     }
 
-    /// The same, with the partition's clock.
+    /// Performs a linearizable read and returns the full response, including the partition's current revision.
     pub(super) async fn read_page(&mut self, query: &Query) -> Result<ReadResponse, String> {
         let limit = self.limit();
         loop {
@@ -245,7 +247,7 @@ impl Client {
                 _ => self.try_another_node(),
             }
             if self.cluster.world.now_ns() > limit {
-                return Err("no answer in time".into());
+                return Err("timed out".into());
             }
             self.pause().await;
         }
@@ -256,17 +258,17 @@ impl Client {
         self.call(|call| ToConsensus::ReadIndex { call, group }).await
     }
 
-    /// Reads at a node once an index is applied there. `None`: that takes too long.
+    /// Reads from a node once it has applied `min_index`. Returns `None` on a timeout or if the read must be retried.
     async fn read_from(&mut self, node: usize, query: &Query, min_index: u64) -> Option<Result<ReadResponse, String>> {
         for _ in 0..200 {
             match self.read_now(node, query, min_index)? {
                 Ok(page) => return Some(Ok(page)),
                 Err(error @ ReadError::WrongEpoch { .. }) if self.is_partitioned() => {
                     self.learn_borders();
-                    // A range may have more parts now.
+                    // The range may now span more partitions.
                     return matches!(query, Query::Range { .. }).then(|| Err(error.to_string()));
                 }
-                // Another partition has given it out.
+                // The revision was issued by another partition.
                 Err(ReadError::FutureRevision { .. }) if self.is_partitioned() => {
                     self.advance(query.revision()?).await;
                     return None;
@@ -274,7 +276,7 @@ impl Client {
                 Err(error) if self.is_too_old(&error) => return Some(Err(error.to_string())),
                 Err(ReadError::NotApplied) => {}
                 Err(ReadError::NoReplica(_)) => return None,
-                // A revision that a client knows is not in the future of a replica that has applied the read index.
+                // A replica that has applied the read index must have reached every revision that a client has seen.
                 Err(error) => {
                     self.wrong_error(&error);
                     return None;
@@ -298,15 +300,15 @@ impl Client {
         }
     }
 
-    /// Reads at any node what it has applied.
+    /// Reads the applied state of a random node.
     pub(super) fn read_anywhere(&mut self, query: &Query) -> Result<Vec<Item>, String> {
         self.route(first_key(query));
         let node = self.rng.index(self.cluster.nodes.len());
         match self.read_now(node, query, 0) {
-            None => Err("the replica does not serve".into()),
+            None => Err("the replica is unavailable".into()),
             Some(Ok(page)) => Ok(page.items),
             Some(Err(error @ ReadError::WrongEpoch { .. })) if self.is_partitioned() => Err(error.to_string()),
-            // That replica lags behind.
+            // The replica is lagging.
             Some(Err(error @ (ReadError::NoReplica(_) | ReadError::FutureRevision { .. }))) => Err(error.to_string()),
             Some(Err(error)) if self.is_too_old(&error) => Err(error.to_string()),
             Some(Err(error)) => {
@@ -316,7 +318,7 @@ impl Client {
         }
     }
 
-    /// Reads at a node without waiting. `None`: its storaged does not run, or its replica is in quarantine.
+    /// Reads from a node without waiting. Returns `None` if its storaged is not running or its replica is quarantined.
     fn read_now(&self, node: usize, query: &Query, min_index: u64) -> Option<Result<ReadResponse, ReadError>> {
         let request = ReadRequest { group: self.routes.group, epoch: EPOCH, min_index, query: query.clone() };
         let store = self.cluster.nodes[node].store()?;
@@ -326,14 +328,14 @@ impl Client {
         }
     }
 
-    /// Whether a read of the past came after its revision was collected.
+    /// Returns whether a historical read failed because its revision was compacted, in a run where that is expected.
     fn is_too_old(&self, error: &ReadError) -> bool {
         // A sealed snapshot has no old versions.
         (self.cluster.plan.collects || self.cluster.plan.bft.is_some()) && matches!(error, ReadError::Compacted { .. })
     }
 
     fn wrong_error(&self, error: &ReadError) {
-        let what = format!("client{} got {error}", self.number);
+        let what = format!("client{} got an unexpected error: {error}", self.number);
         self.cluster.violated("ANSWER", what);
     }
 
@@ -341,7 +343,7 @@ impl Client {
         let Some(reply) = gateway::call(&self.cluster, self.leader, make) else {
             return Reply::Unsent;
         };
-        // Retries that come too soon would fill a narrow line.
+        // Retrying too soon would saturate a low-bandwidth link.
         let patience_ms = self.rng.within(PATIENCE_MS) * self.cluster.plan.patience();
         let patience = Duration::from_millis(patience_ms);
         match select(reply, Timer::after(patience)).await {
@@ -350,7 +352,8 @@ impl Client {
         }
     }
 
-    /// Draws when the client gives up, in nanoseconds. Sometimes that is soon: only then do operations fail because all attempts were refused.
+    /// Picks the time at which the client gives up, in nanoseconds. Some deadlines are short, because only then do
+    /// operations fail with every attempt rejected.
     fn limit(&mut self) -> u64 {
         let soon = self.rng.chance(150);
         let ms = self.rng.within(if soon { SOON_MS } else { LONG_MS });

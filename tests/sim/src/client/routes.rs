@@ -1,6 +1,7 @@
-//! Which partition a client asks, and how it reads over borders, by gatewayd's rules (`gatewayd/src/core/parts.rs`, `scan.rs`).
+//! Routes requests to partitions and reads across partition boundaries, following gatewayd's rules (`partitions.rs` and
+//! `scan.rs` in `gatewayd/src/router/`).
 //!
-//! A client keeps the borders that it knows until a partition refuses it: so they are often out of date.
+//! A client caches the boundaries until a partition rejects a request, so they are often stale.
 
 use super::Client;
 use bytes::Bytes;
@@ -10,12 +11,12 @@ use mareedb_ipc::wire::lasting::log::KeyRange;
 use mareedb_ipc::wire::{FIRST_DATA_GROUP, GroupId, Revision};
 use std::collections::BTreeMap;
 
-/// The partitions as a client knows them.
+/// A client's cached routing table.
 pub(super) struct Routes {
     all: Vec<(GroupId, KeyRange)>,
-    /// The one that it asks now.
+    /// The partition that the current request targets.
     pub(super) group: GroupId,
-    /// The nodes that it takes for the leaders of the others.
+    /// The presumed leaders of the other partitions.
     leaders: BTreeMap<GroupId, usize>,
 }
 
@@ -25,7 +26,7 @@ impl Default for Routes {
     }
 }
 
-/// A query for all keys from `start` up to `end`.
+/// Builds a query for all keys from `start` up to `end`.
 pub(super) fn range(start: Bytes, end: Bytes, revision: Option<Revision>) -> Query {
     Query::Range { start, end, limit: 100, max_bytes: 1 << 20, revision, keys_only: false }
 }
@@ -35,7 +36,7 @@ impl Client {
         self.cluster.plan.partitions.is_some()
     }
 
-    /// Takes the borders from the view of its present node.
+    /// Refreshes the partition boundaries from the view of the client's current node.
     pub(super) fn learn_borders(&mut self) {
         let gateway = self.cluster.nodes[self.leader].gateway.borrow();
         let all = gateway.view.iter().flat_map(|view| view.partitions());
@@ -45,12 +46,12 @@ impl Client {
         }
     }
 
-    /// The first key of each partition.
+    /// Returns the first key of each partition.
     pub(super) fn borders(&self) -> Vec<Bytes> {
         self.routes.all.iter().map(|(_, range)| range.start.clone()).collect()
     }
 
-    /// Turns to the partition of a key, with its leader and a session there. Returns its range.
+    /// Switches to the partition that contains `key`, including its leader and session. Returns the partition's range.
     pub(super) fn route(&mut self, key: &[u8]) -> KeyRange {
         let routes = &mut self.routes;
         let found = routes.all.iter().find(|(_, range)| range.contains(key));
@@ -65,12 +66,13 @@ impl Client {
         range
     }
 
-    /// Moves the clock of its present partition to a revision. The next read shows whether that has worked.
+    /// Advances the current partition's clock to a revision. The result is ignored, because the next read detects a
+    /// failure.
     pub(super) async fn advance(&mut self, to: Revision) {
         let _ = self.propose(encode_command(&Command::Advance { to })).await;
     }
 
-    /// PART-6: reads a range linearizably, at one revision of all its partitions.
+    /// PART-6: reads a range linearizably, at the same revision in all its partitions.
     pub(super) async fn scan(&mut self, start: Bytes, end: Bytes) -> Result<Vec<Item>, String> {
         let ranges = self.routes.all.iter();
         let parts: Vec<_> = ranges.filter_map(|(_, range)| range.clip(&start, &end)).collect();

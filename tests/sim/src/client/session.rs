@@ -1,5 +1,5 @@
-//! A session that clients share, as the requests of a gateway do (`gatewayd/src/session.rs`): the low-water mark stays below every request that is
-//! open.
+//! A session that clients share, as the requests of a gateway do (`gatewayd/src/router/session.rs`). The low-water mark
+//! never passes an outstanding request.
 
 use mareedb_ipc::wire::lasting::command::SessionRef;
 use mareedb_ipc::wire::{NodeId, RandomId};
@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use std::rc::Rc;
 
 pub(super) struct Session {
-    /// In BFT mode the only node that takes its commands (BFT-10).
+    /// In BFT mode, the only node that accepts this session's commands (BFT-10).
     pub(super) owner: Option<NodeId>,
     state: RefCell<State>,
     /// Held by the client that opens the session, while the others wait.
@@ -18,9 +18,9 @@ pub(super) struct Session {
 struct State {
     id: RandomId,
     open: bool,
-    /// Number of the last request.
+    /// The sequence number of the last request.
     last: u64,
-    /// Numbers of open requests.
+    /// The sequence numbers of the outstanding requests.
     outstanding: BTreeSet<u64>,
 }
 
@@ -32,24 +32,24 @@ impl State {
 }
 
 impl Session {
-    /// A session that is not open yet.
+    /// Creates a session that is not open yet.
     pub(super) fn new(owner: Option<NodeId>) -> Rc<Session> {
         Rc::new(Session { owner, state: RefCell::new(State::new(owner)), opening: futures::lock::Mutex::new(()) })
     }
 
-    /// The session's id, if it is still to be opened.
+    /// Returns the session's id if the session still needs to be opened.
     pub(super) fn unopened(&self) -> Option<RandomId> {
         let state = self.state.borrow();
         (!state.open).then_some(state.id)
     }
 
-    /// Notes that the session of this id is open.
+    /// Marks the session as open if it still has this id.
     pub(super) fn opened(&self, id: RandomId) {
         let mut state = self.state.borrow_mut();
         state.open |= state.id == id;
     }
 
-    /// Replaces a session that the group has forgotten by a new one, unless that has happened already.
+    /// Replaces a session that the group no longer knows, unless it was already replaced.
     pub(super) fn forgotten(&self, id: RandomId) {
         let mut state = self.state.borrow_mut();
         if state.id == id {
@@ -57,7 +57,7 @@ impl Session {
         }
     }
 
-    /// Begins the next request. The low-water mark is the lowest open one.
+    /// Starts the next request. The low-water mark is the lowest outstanding sequence number.
     pub(super) fn begin(&self) -> SessionRef {
         let mut state = self.state.borrow_mut();
         state.last += 1;
@@ -66,7 +66,7 @@ impl Session {
         SessionRef { session: state.id, sequence, low_water: *state.outstanding.first().expect("just inserted") }
     }
 
-    /// Ends a request that was answered or given up: a copy of it that comes later may be refused.
+    /// Finishes a request that completed or was abandoned. A duplicate that arrives later may be rejected.
     pub(super) fn settle(&self, request: SessionRef) {
         let mut state = self.state.borrow_mut();
         if state.id == request.session {
@@ -98,7 +98,7 @@ mod tests {
         session.opened(before.session);
         assert_eq!(session.unopened(), None);
         session.forgotten(before.session);
-        let next = session.unopened().expect("another one");
+        let next = session.unopened().expect("a new session should replace the old one");
         assert_ne!(next, before.session);
         // Late replies about the old session change nothing.
         session.opened(before.session);

@@ -1,11 +1,11 @@
-//! Conversions: from calls of the history to transactions, and from their results to its outcomes.
+//! Converts history calls to transactions, and transaction results to history outcomes.
 
 use super::request::WriteResult;
 use bytes::Bytes;
 use mareedb_history::{Answer, Call, Outcome};
 use mareedb_ipc::wire::lasting::command::{Compare, CompareOp, CompareTarget, Op, OpResult, Txn};
 
-/// The transaction for a write of one key.
+/// Builds the transaction for a single-key write.
 pub(super) fn txn_of(call: &Call) -> Txn {
     let bytes = |text: &str| Bytes::copy_from_slice(text.as_bytes());
     match call {
@@ -25,11 +25,11 @@ pub(super) fn txn_of(call: &Call) -> Txn {
             success: vec![Op::Put { key: bytes(key), value: bytes(new) }],
             failure: Vec::new(),
         },
-        other => unreachable!("{other:?} is no write of one key"),
+        other => unreachable!("{other:?} is not a single-key write"),
     }
 }
 
-/// The outcome of a write of one key.
+/// Converts the result of a single-key write to its outcome.
 pub(super) fn outcome_of(call: &Call, result: WriteResult) -> Outcome {
     let result = match result {
         WriteResult::Done(result) => result,

@@ -1,4 +1,5 @@
-//! Finds cycles of dependencies: strongly connected components by Tarjan's algorithm, and in each a short cycle of the simplest kind.
+//! Finds dependency cycles. Tarjan's algorithm yields the strongly connected components, and each component is searched
+//! for a short cycle of the simplest kind.
 
 use super::graph::{Edge, Graph, Kind};
 use super::reads::{Observed, Txn};
@@ -6,27 +7,28 @@ use crate::report::KEPT_MAX;
 use crate::{Object, Operation, Report};
 use std::collections::{HashMap, VecDeque};
 
-/// Limit of edges that are followed in search of a component's cycle with a single `rw`. Beyond it any cycle is reported, perhaps not the simplest.
+/// Maximum number of edges to follow when searching a component for a cycle with a single `rw` edge. Beyond this limit,
+/// the reported cycle may not be the simplest.
 const STEPS_MAX: usize = 20_000_000;
 
 const WW: u8 = Kind::Ww as u8;
 const WR: u8 = Kind::Wr as u8;
 const RW: u8 = Kind::Rw as u8;
 
-/// Orders of time that may be part of a cycle, from none to all: a cycle without them is simpler.
+/// Masks of the time-based edges that a cycle may use, from none to all. A cycle without them is simpler.
 const TIMES: [u8; 3] = [0, Kind::Process as u8, Kind::Process as u8 | Kind::Realtime as u8];
 
-/// A cycle: each transaction with the dependency to the next one, and from the last to the first.
+/// The transactions of a cycle, each with its edge to the next. The last edge leads back to the first transaction.
 type Cycle = Vec<(Txn, Edge)>;
 
-/// Reports a cycle of each strongly connected component.
+/// Reports one cycle for each strongly connected component.
 pub(super) fn find(graph: &Graph, operations: &[&Operation], observed: &Observed<'_>, report: &mut Report) {
     let everything: Vec<Txn> = (0..graph.len()).collect();
     let all = WW | WR | RW | TIMES[2];
     let components = components(graph, &everything, all, |_| true);
     for (count, component) in components.into_iter().enumerate() {
         if count >= KEPT_MAX {
-            // The report keeps no more cycles, so these are only counted.
+            // The report is full, so further cycles are only counted.
             report.violate("cycle", Object::Lists, String::new(), &[]);
             continue;
         }
@@ -36,7 +38,7 @@ pub(super) fn find(graph: &Graph, operations: &[&Operation], observed: &Observed
     }
 }
 
-/// A cycle of the simplest kind that a component has.
+/// Returns a cycle of the simplest kind in the component.
 fn simplest_cycle(graph: &Graph, component: &[Txn]) -> Option<Cycle> {
     let member: HashMap<Txn, ()> = component.iter().map(|txn| (*txn, ())).collect();
     let inside = |txn: Txn| member.contains_key(&txn);
@@ -57,11 +59,12 @@ fn simplest_cycle(graph: &Graph, component: &[Txn]) -> Option<Cycle> {
     None
 }
 
-/// A short cycle with only the dependencies in `mask`, if there is one.
+/// Returns a short cycle that uses only the dependencies in `mask`, if one exists.
 fn any_cycle(graph: &Graph, within: &[Txn], mask: u8, inside: impl Fn(Txn) -> bool) -> Option<Cycle> {
     let component = components(graph, within, mask, &inside).into_iter().next()?;
     let member: HashMap<Txn, ()> = component.iter().map(|txn| (*txn, ())).collect();
-    // From 16 transactions, evenly spread: the shortest cycle of all would take a search from each.
+    // Search from 16 evenly spaced transactions. Finding the shortest cycle would require a search from every
+    // transaction.
     let stride = component.len().div_ceil(16);
     component
         .iter()
@@ -73,7 +76,7 @@ fn any_cycle(graph: &Graph, within: &[Txn], mask: u8, inside: impl Fn(Txn) -> bo
         .min_by_key(Vec::len)
 }
 
-/// A cycle with exactly one `rw`, its other dependencies in `mask`.
+/// Returns a cycle with exactly one `rw` edge whose other edges are in `mask`.
 fn cycle_with_one_rw(
     graph: &Graph,
     component: &[Txn],
@@ -98,7 +101,7 @@ fn cycle_with_one_rw(
     None
 }
 
-/// A shortest path from one transaction to another, over at least one dependency.
+/// Returns a shortest path of at least one edge between two transactions.
 fn shortest_path(
     graph: &Graph,
     from: Txn,
@@ -136,7 +139,8 @@ fn shortest_path(
     None
 }
 
-/// The strongly connected components with more than one member, by Tarjan's algorithm without recursion.
+/// Returns the strongly connected components with more than one member, using an iterative version of Tarjan's
+/// algorithm.
 fn components(graph: &Graph, within: &[Txn], mask: u8, inside: impl Fn(Txn) -> bool) -> Vec<Vec<Txn>> {
     const UNSEEN: usize = usize::MAX;
     #[derive(Clone, Copy)]
@@ -237,12 +241,12 @@ fn report_cycle(cycle: &[(Txn, Edge)], operations: &[&Operation], observed: &Obs
                 format!("T{from} read '{list}' without {element}, which T{to} appended (rw)")
             }
             Kind::Process => {
-                format!("T{to} is of the same client and came after T{from} (process)")
+                format!("the same client sent T{to} after T{from} (process)")
             }
-            Kind::Realtime => format!("T{to} began after T{from} was acknowledged (realtime)"),
+            Kind::Realtime => format!("T{to} started after T{from} was acknowledged (realtime)"),
         });
     }
-    let why = format!("T1 would come before itself: {}", words.join("; "));
+    let why = format!("T1 would precede itself: {}", words.join("; "));
     let shown: Vec<&Operation> = cycle.iter().map(|(txn, _)| operations[*txn]).collect();
     report.violate(anomaly_name(cycle), Object::Lists, why, &shown);
 }

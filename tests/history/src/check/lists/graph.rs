@@ -4,18 +4,18 @@ use super::reads::{List, Observed, Txn};
 use crate::{Operation, Outcome};
 use std::collections::{BTreeMap, HashMap};
 
-/// Why one transaction comes after another. The numbers are bits of a mask.
+/// The kind of dependency that orders two transactions. The discriminants are bits of a mask.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Kind {
-    /// It appended later to the same list.
+    /// The later transaction appended to a list after the earlier one did.
     Ww = 1,
-    /// It read what the other appended.
+    /// The later transaction read an element that the earlier one appended.
     Wr = 2,
-    /// It appended an element that the other did not see yet.
+    /// The later transaction appended an element that the earlier one did not see.
     Rw = 4,
-    /// The same client sent it later.
+    /// The same client sent both transactions, in this order.
     Process = 8,
-    /// It began after the other was acknowledged.
+    /// The later transaction started after the earlier one was acknowledged.
     Realtime = 16,
 }
 
@@ -24,16 +24,16 @@ pub(super) enum Kind {
 pub(super) struct Edge {
     pub(super) to: Txn,
     pub(super) kind: Kind,
-    /// The list that it follows from, and the element that the later transaction appended or read last; unused for [`Kind::Process`] and
-    /// [`Kind::Realtime`].
+    /// The list that implies the dependency. `element` is the element that the later transaction appended, or the last
+    /// one that it read. Both are unused for [`Kind::Process`] and [`Kind::Realtime`].
     pub(super) list: usize,
     pub(super) element: u64,
 }
 
-/// All dependencies, by the earlier transaction.
+/// All dependencies, grouped by the earlier transaction.
 pub(super) struct Graph {
     edges: Vec<Edge>,
-    /// Index of the first edge of each transaction, and at the end the number of edges.
+    /// The index of each transaction's first edge, followed by the total number of edges.
     begins: Vec<usize>,
 }
 
@@ -57,23 +57,23 @@ impl Graph {
         Graph { edges: pairs.into_iter().map(|(_, edge)| edge).collect(), begins }
     }
 
-    /// The dependencies of later transactions on this one.
+    /// Returns the edges from `txn` to later transactions.
     pub(super) fn from(&self, txn: Txn) -> &[Edge] {
         &self.edges[self.begins[txn]..self.begins[txn + 1]]
     }
 
-    /// The number of transactions.
+    /// Returns the number of transactions.
     pub(super) fn len(&self) -> usize {
         self.begins.len() - 1
     }
 }
 
-/// Adds the dependencies that follow from one list.
+/// Adds the dependencies that one list implies.
 fn add_list(index: usize, list: &List<'_>, observed: &Observed<'_>, pairs: &mut Vec<(Txn, Edge)>) {
     let edge = |to, kind, element| Edge { to, kind, list: index, element };
     let writer =
         |element: &u64| list.appends.get(element).map(|append| append.txn).filter(|txn| observed.committed[*txn]);
-    // Appends that took place and that no read shows come after all that reads show.
+    // Committed appends that no read observed are ordered after all observed appends.
     let mut unseen: Vec<(Txn, u64)> = list
         .appends
         .iter()
@@ -118,7 +118,8 @@ fn time_edge(to: Txn, kind: Kind) -> Edge {
     Edge { to, kind, list: 0, element: 0 }
 }
 
-/// Adds the order of each client's transactions. One of unknown outcome can take effect after those that follow it.
+/// Adds the order of each client's transactions. A transaction with an unknown outcome can take effect after its
+/// successors.
 fn add_process_order(operations: &[&Operation], observed: &Observed<'_>, pairs: &mut Vec<(Txn, Edge)>) {
     let mut last: HashMap<u64, Txn> = HashMap::new();
     for (txn, operation) in operations.iter().enumerate() {
@@ -134,7 +135,8 @@ fn add_process_order(operations: &[&Operation], observed: &Observed<'_>, pairs: 
     }
 }
 
-/// Adds the real-time order: a transaction comes after those that were acknowledged before it began. Edges that follow from others are left out.
+/// Adds the real-time order: a transaction follows those that were acknowledged before it started. Transitive edges are
+/// omitted.
 fn add_real_time_order(operations: &[&Operation], observed: &Observed<'_>, pairs: &mut Vec<(Txn, Edge)>) {
     let mut by_end: Vec<(u64, Txn)> = operations
         .iter()
@@ -144,7 +146,7 @@ fn add_real_time_order(operations: &[&Operation], observed: &Observed<'_>, pairs
         .collect();
     by_end.sort_unstable();
     let mut by_end = by_end.into_iter().peekable();
-    // The latest acknowledged transactions, by the time of their end: none began after another one had ended.
+    // The most recently acknowledged transactions, sorted by end time. They all overlap each other.
     let mut frontier: BTreeMap<(u64, Txn), ()> = BTreeMap::new();
     for (txn, operation) in operations.iter().enumerate() {
         if !observed.committed[txn] {

@@ -1,27 +1,30 @@
-//! Append lists: transactions that append to lists and read them are strictly serializable (TXN-1).
+//! List-append checker: transactions that append to and read lists are strictly serializable (TXN-1).
 //!
-//! The method is Elle's (Kingsbury and Alvaro, "Elle: inferring isolation anomalies from experimental observations", 2020). Since every element is
-//! appended once, a list that was read shows which transactions have appended to it and in which order, so that the dependencies between transactions
-//! follow from the clients' answers alone. A transaction comes after the one that appended the element before its own (`ww`), after those whose elements
-//! it read (`wr`), and before those whose elements it did not see yet (`rw`); and after those that were acknowledged before it began. A cycle of
-//! dependencies is a violation, named after its kinds of dependencies:
+//! The checker uses Elle's method (Kingsbury and Alvaro, "Elle: inferring isolation anomalies from experimental
+//! observations", 2020). Every element is appended once, so a read of a list reveals which transactions appended to it
+//! and in which order. The dependencies between transactions can therefore be derived from the responses alone.
 //!
-//! | name | what it is |
+//! A transaction follows the one that appended the element before its own (`ww`) and those whose elements it read
+//! (`wr`). It precedes those whose elements it did not see (`rw`). It also follows those that were acknowledged before
+//! it started. A dependency cycle is a violation, and is named after the kinds of its edges.
+//!
+//! | Anomaly | Meaning |
 //! |---|---|
 //! | G0 | writes interleave: only `ww` |
-//! | G1a, dirty read | a read has what a failed transaction appended |
-//! | G1b | a read shows the state between two appends of one transaction |
+//! | G1a, dirty read | a read returns an element that a failed transaction appended |
+//! | G1b | a read returns the state between two appends of one transaction |
 //! | G1c | circular information flow: `ww` and `wr` |
-//! | G-single | one `rw`: a transaction missed one that its other reads or appends depend on (read skew, lost append) |
+//! | G-single | one `rw`: a transaction missed another that it depends on (read skew, lost append) |
 //! | G2 | two or more `rw` (write skew) |
 //! | lost update | two transactions read the same version of a list and both appended to it |
-//! | incompatible order | two reads of a list, neither of which is a prefix of the other |
-//! | duplicate | an element is in a list twice, though it was appended once |
-//! | element from nowhere | no transaction appended it |
+//! | incompatible order | neither of two reads of a list is a prefix of the other |
+//! | duplicate | an element appears twice in a list, although it was appended once |
+//! | element from nowhere | a list contains an element that no transaction appended |
 //! | internal | the reads of one transaction contradict each other or its own appends |
 //!
-//! `-process` after a name: the cycle needs the order of one client's transactions; `-realtime`: it needs the order of
-//! transactions of different clients that did not overlap. A transaction of unknown outcome counts once a read shows an element of it.
+//! The suffix `-process` means that the cycle relies on the order of one client's transactions. The suffix `-realtime`
+//! means that it relies on the order of non-overlapping transactions of different clients. A transaction with an
+//! unknown outcome counts as committed once a read returns one of its elements.
 
 mod cycles;
 mod graph;

@@ -1,4 +1,4 @@
-//! Collects appends and reads, checks each read by itself, and derives the order of each list's versions.
+//! Collects appends and reads, checks each read individually, and derives the version order of each list.
 
 use crate::{Answer, Call, Micro, Object, Operation, Outcome, Report};
 use std::collections::{HashMap, HashSet};
@@ -28,19 +28,20 @@ pub(super) struct List<'a> {
     pub(super) name: &'a str,
     pub(super) appends: HashMap<u64, Append>,
     pub(super) reads: Vec<Read<'a>>,
-    /// The longest state that was read, which is the order of its versions.
+    /// The longest value read from the list, which defines its version order.
     pub(super) order: &'a [u64],
 }
 
-/// All lists, and the transactions that took place.
+/// All lists, and the transactions that are known to have committed.
 pub(super) struct Observed<'a> {
     pub(super) lists: Vec<List<'a>>,
-    /// Whether each transaction certainly took place.
+    /// Whether each transaction definitely committed.
     pub(super) committed: Vec<bool>,
 }
 
 impl<'a> Observed<'a> {
-    /// Collects appends and reads, and reports violations of single reads; `None`: nothing follows, since an element was appended twice.
+    /// Collects appends and reads, and reports violations in individual reads. Returns `None` if an element was
+    /// appended twice, because no order can be inferred then.
     pub(super) fn new(operations: &[&'a Operation], report: &mut Report) -> Option<Observed<'a>> {
         let mut names: HashMap<&'a str, usize> = HashMap::new();
         let mut lists: Vec<List<'a>> = Vec::new();
@@ -84,7 +85,7 @@ impl<'a> Observed<'a> {
     }
 }
 
-/// Collects the reads of one transaction, each list as it was before the transaction.
+/// Collects the reads of one transaction, reduced to the state of each list before the transaction.
 fn collect<'a>(
     txn: Txn,
     operation: &'a Operation,
@@ -108,7 +109,7 @@ fn collect<'a>(
         let Some(elements) = result else { continue };
         let appended = own.get(key).map_or(&[][..], Vec::as_slice);
         let Some(earlier) = elements.strip_suffix(appended) else {
-            let why = format!("it appended {appended:?} to '{key}', then read {elements:?}");
+            let why = format!("the transaction appended {appended:?} to '{key}', then read {elements:?}");
             report.violate("internal", Object::Lists, why, &[operation]);
             continue;
         };
@@ -126,7 +127,7 @@ fn collect<'a>(
     }
 }
 
-/// Checks the reads of one list against the longest one, which becomes the order of its versions.
+/// Checks the reads of one list against the longest read, which becomes the list's version order.
 fn derive_order<'a>(list: &mut List<'a>, operations: &[&'a Operation], report: &mut Report) {
     let Some(longest) = list.reads.iter().max_by_key(|read| read.elements.len()) else {
         return;
@@ -156,7 +157,7 @@ fn derive_order<'a>(list: &mut List<'a>, operations: &[&'a Operation], report: &
             && let Some(other) = updates.insert(read.elements.len(), read.txn)
         {
             let why = format!(
-                "both read '{}' when it had {} elements, and both appended to it",
+                "both transactions read '{}' when it had {} elements, and both appended to it",
                 list.name,
                 read.elements.len()
             );
@@ -171,7 +172,7 @@ fn derive_order<'a>(list: &mut List<'a>, operations: &[&'a Operation], report: &
     });
 }
 
-/// Checks that each element of a read was appended, by a transaction that did not fail, and is there once.
+/// Checks that each element of a read appears once and was appended by a transaction that did not fail.
 fn check_sources(list: &List<'_>, elements: &[u64], reader: Txn, operations: &[&Operation], report: &mut Report) {
     let mut seen = HashSet::new();
     for element in elements {
@@ -181,12 +182,12 @@ fn check_sources(list: &List<'_>, elements: &[u64], reader: Txn, operations: &[&
         }
         match list.appends.get(element) {
             None => {
-                let why = format!("{element} is in '{}' and nobody appended it", list.name);
+                let why = format!("{element} is in '{}' but was never appended", list.name);
                 let shown = [operations[reader]];
                 report.violate("element from nowhere", Object::Lists, why, &shown);
             }
             Some(append) if matches!(operations[append.txn].outcome, Outcome::Failed(_)) => {
-                let why = format!("{element} is in '{}', whose append failed", list.name);
+                let why = format!("{element} is in '{}' although its append failed", list.name);
                 let shown = [operations[reader], operations[append.txn]];
                 report.violate("dirty read (G1a)", Object::Lists, why, &shown);
             }
@@ -203,7 +204,7 @@ fn check_intermediate(list: &List<'_>, read: &Read<'_>, operations: &[&Operation
         && append.txn != read.txn
     {
         let why =
-            format!("'{}' was read with {last} at its end, to which the same transaction appended more", list.name);
+            format!("a read of '{}' ends with {last}, but the transaction that appended it also appended further elements", list.name);
         let shown = [operations[read.txn], operations[append.txn]];
         report.violate("intermediate read (G1b)", Object::Lists, why, &shown);
     }

@@ -1,11 +1,12 @@
-//! Writes that take effect long after their client has given up.
+//! Tests the detection of writes that take effect long after their client abandoned them.
 
 use super::holds;
 use crate::support::{done, finds, get, history, ok, put, unknown, value, written};
 use mareedb_history::check::late::{ALLOWED_NS, check};
 use mareedb_history::{Operation, Report};
 
-/// The report for a write that is given up at 10, another one that begins `pause` later, and a read that shows a value at a revision.
+/// Checks a history with a write that is abandoned at time 10, a second write that starts `pause` later, and a read
+/// that returns `observed` at `revision`.
 fn checked(pause: u64, second: u64, shown: &str, revision: u64) -> Report {
     let begins = 10 + pause;
     let operations: Vec<Operation> = vec![
@@ -19,9 +20,9 @@ fn checked(pause: u64, second: u64, shown: &str, revision: u64) -> Report {
 #[test]
 fn late_a_write_over_one_that_began_long_after_it_was_given_up() {
     finds(&checked(ALLOWED_NS + 1, 5, "old", 6), "late write", 3);
-    // The second write began early enough.
+    // The second write started within the allowed time.
     holds(&checked(ALLOWED_NS, 5, "old", 6));
-    // Its revision is below the second write's, however late it is read.
+    // The abandoned write has the lower revision, so it is not late, regardless of when it is read.
     holds(&checked(ALLOWED_NS + 1, 5, "old", 4));
     holds(&checked(ALLOWED_NS + 1, 5, "new", 5));
 }
@@ -38,5 +39,5 @@ fn late_of_all_later_writes_the_lowest_revision_counts() {
     ];
     let report = check(&history(operations));
     finds(&report, "late write", 3);
-    assert_eq!(report.violations_total, 1, "it is reported once");
+    assert_eq!(report.violations_total, 1, "the write should be reported once");
 }

@@ -1,4 +1,4 @@
-//! Append lists.
+//! Tests of the list-append checker.
 
 use super::holds;
 use crate::support::{append, done, failed, finds, history, lists, ok, read, unknown};
@@ -9,12 +9,12 @@ fn txns(operations: Vec<Operation>) -> Report {
     list_checker::check(&history(operations))
 }
 
-/// A list transaction that overlaps all others here, so that only its reads and appends order it.
+/// Creates a list transaction that overlaps all others, so that only its reads and appends determine its order.
 fn txn(process: u64, steps: Vec<mareedb_history::Micro>, results: Vec<Option<Vec<u64>>>) -> Operation {
     ok(process, 0, 100, Call::Lists(steps), lists(results))
 }
 
-/// A later read of both lists.
+/// Creates a final read of both lists.
 fn last(x: &[u64], y: &[u64]) -> Operation {
     let steps = vec![read("x"), read("y")];
     ok(99, 200, 210, Call::Lists(steps), lists(vec![Some(x.to_vec()), Some(y.to_vec())]))
@@ -36,7 +36,7 @@ fn lists_g1a_and_g1b() {
     holds(&txns(vec![append_twice(unknown()), seen(&[])]));
     finds(&txns(vec![append_twice(unknown()), seen(&[1])]), "intermediate read (G1b)", 2);
     let report = txns(vec![append_twice(failed()), seen(&[1, 2])]);
-    assert_eq!(report.violations_total, 2, "one for each element: {report:#?}");
+    assert_eq!(report.violations_total, 2, "expected one violation per element: {report:#?}");
     assert_eq!(report.violations[0].anomaly, "dirty read (G1a)");
     finds(&txns(vec![seen(&[7])]), "element from nowhere", 1);
     finds(&txns(vec![done(1, 0, 10, Call::Lists(vec![append("x", 1)]), unknown()), seen(&[1, 1])]), "duplicate", 1);

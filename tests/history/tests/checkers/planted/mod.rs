@@ -1,4 +1,4 @@
-//! The smallest history with each anomaly, and similar ones without.
+//! Tests a minimal history for each anomaly, along with similar histories that are valid.
 
 mod late;
 mod lists;
@@ -16,7 +16,7 @@ fn registers(operations: Vec<Operation>) -> Report {
 
 fn holds(report: &Report) {
     assert_eq!(report.verdict(), Verdict::Holds, "{report:#?}");
-    assert!(report.operations > 0, "it saw nothing");
+    assert!(report.operations > 0, "the checker saw no operations");
 }
 
 #[test]
@@ -29,7 +29,7 @@ fn register_a_read_of_an_old_value() {
         ]
     };
     finds(&registers(write(30)), "not linearizable", 3);
-    // With the second write still open, the old value may be seen.
+    // The old value may be read while the second write is still pending.
     holds(&registers(write(45)));
 }
 
@@ -173,7 +173,7 @@ fn set_one_of_two_reads_contains_the_other() {
     holds(&check(with(stale(), &[])));
     finds(&check(with(fresh(), &[])), "vanished element", 2);
     finds(&check(with(stale(), &[2])), "fork", 2);
-    // A stale read may be old, but not lack an element that was added before another one.
+    // A stale read may be old, but if it contains an element, it must also contain all earlier ones.
     finds(
         &check(vec![
             ok(1, 0, 10, add(1), written(1)),
@@ -263,9 +263,9 @@ fn bank_anomalies() {
     finds(&bank_with(paid(), fresh, BTreeMap::new()), "wrong accounts", 2);
     let report = bank_with(paid(), fresh, balances(10, 10));
     assert!(report.violations.iter().all(|violation| violation.anomaly == "wrong balance"), "{report:#?}");
-    assert_eq!(report.violations_total, 2, "a transfer that was lost shows in both accounts");
-    assert_eq!(bank_with(paid(), fresh, balances(0, 20)).violations_total, 2, "done twice");
-    assert_eq!(bank_with(failed(), fresh, balances(5, 15)).violations_total, 2, "done although it failed");
+    assert_eq!(report.violations_total, 2, "a lost transfer should affect both accounts");
+    assert_eq!(bank_with(paid(), fresh, balances(0, 20)).violations_total, 2, "transfer applied twice");
+    assert_eq!(bank_with(failed(), fresh, balances(5, 15)).violations_total, 2, "failed transfer applied");
 }
 
 #[test]

@@ -1,4 +1,4 @@
-//! Stale reads, reads at a revision, and the order of revisions.
+//! Tests stale reads, reads at a revision, and the order of revisions.
 
 use super::holds;
 use crate::support::{done, failed, finds, get, get_at, history, ok, put, unknown, value, written};
@@ -52,7 +52,7 @@ fn committed_reads_at_a_revision() {
     finds(&check(past(35, Some("b"), Some(30))), "deleted value", 2);
 }
 
-/// LIN-3: what one read has shown at a revision, every read at that revision shows.
+/// LIN-3: all reads at the same revision return the same version.
 #[test]
 fn committed_reads_at_a_revision_show_what_other_reads_did() {
     let check = |operations| committed::check(&history(operations));
@@ -76,7 +76,8 @@ fn committed_reads_at_a_revision_show_what_other_reads_did() {
     finds(&seen(vec![past(3, 30, 5, Some("u"), Some(3))]), "missed write", 2);
     finds(&seen(vec![past(3, 30, 5, None, None)]), "missed write", 2);
     finds(&seen(vec![past(3, 30, 9, None, None)]), "missed write", 2);
-    // A deletion of unknown outcome can explain that nothing is shown, but not at the version's own revision, and not before the deletion began.
+    // A delete with an unknown outcome can explain an absent key, but not at the version's own revision, and not before
+    // the delete started.
     let deleted = |start, then: Vec<Operation>| {
         let mut operations = vec![done(4, start, start + 1, delete(), unknown())];
         operations.extend(then);
@@ -85,14 +86,14 @@ fn committed_reads_at_a_revision_show_what_other_reads_did() {
     holds(&deleted(27, vec![past(3, 30, 9, None, None)]));
     finds(&deleted(27, vec![past(3, 30, 5, None, None)]), "missed write", 2);
     finds(&deleted(40, vec![past(3, 30, 9, None, None)]), "missed write", 2);
-    // A read at 9 shows the version, so it was not deleted at 7.
+    // A read at revision 9 returned the version, so the key cannot have been deleted at revision 7.
     let later = |at| deleted(27, vec![past(3, 30, 9, Some("v"), Some(5)), past(3, 40, at, None, None)]);
     holds(&later(10));
     finds(&later(7), "missed write", 2);
     finds(&later(9), "missed write", 2);
 }
 
-/// ONCE-1: a write of unknown outcome explains one revision.
+/// ONCE-1: a write with an unknown outcome accounts for only one revision.
 #[test]
 fn revisions_a_write_that_took_effect_twice() {
     let check = |operations| revisions::check(&history(operations), &Options::default());
@@ -107,10 +108,10 @@ fn revisions_a_write_that_took_effect_twice() {
     };
     finds(&check(reads(1, &[5, 9])), "written twice", 2);
     finds(&check(reads(2, &[5, 9, 12])), "written twice", 3);
-    // The same revision again, or as many writes as revisions.
+    // The history is valid if a revision is read repeatedly, or if there are as many writes as revisions.
     holds(&check(reads(1, &[5, 5, 5])));
     holds(&check(reads(2, &[5, 9, 9])));
-    // A write with a known revision explains only that one, whichever read is first.
+    // A write with a known revision accounts for only that revision, regardless of the order of the reads.
     let mut numbered = reads(1, &[5, 9]);
     numbered.push(ok(5, 0, 60, put("k", "v"), written(9)));
     holds(&check(numbered.clone()));

@@ -1,4 +1,4 @@
-//! Reads with `max_staleness_ms` (LIN-4).
+//! Tests reads with `max_staleness_ms` (LIN-4).
 
 use super::{add, add_to, count, elements, holds, incremented, members, registers};
 use crate::support::{finds, get_at, history, ok, put, value, written};
@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 const MS: u64 = 1_000_000;
 const RECENT: Consistency = Consistency::MaxStalenessMs(2);
 
-/// A write that is acknowledged after 1 ms, and a read, which begins after so many.
+/// Returns a write that is acknowledged at 1 ms, and a read that starts at `ms` milliseconds.
 fn read_after(ms: u64, write: (Call, Answer), read: (Call, Answer)) -> Vec<Operation> {
     vec![ok(1, 0, MS, write.0, write.1), ok(2, ms * MS, ms * MS + 1, read.0, read.1)]
 }
@@ -49,7 +49,7 @@ fn what_is_older_than_allowed_is_found() {
     finds(&bank(4), "wrong accounts", 2);
 }
 
-/// Also what an earlier read has shown may be missing for so long, and no longer.
+/// A read may also miss data that an earlier read returned, but only within its staleness bound.
 #[test]
 fn a_read_with_a_limit_goes_back_so_far() {
     let reads = |ms| {

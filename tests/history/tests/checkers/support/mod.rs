@@ -1,17 +1,17 @@
-//! Shared by the tests: short constructors for operations, and a search of all orders of small histories.
+//! Test helpers: short constructors for operations, and an exhaustive search for linearizations of small histories.
 
-// Each test is its own program and uses a part of this.
+// Each test uses only some of these helpers.
 #![allow(dead_code)]
 
 use mareedb_history::{Answer, Call, Consistency, History, Micro, Operation, Outcome, Report};
 use std::collections::BTreeMap;
 
-/// An acknowledged operation.
+/// Creates an acknowledged operation.
 pub fn ok(process: u64, start_ns: u64, end_ns: u64, call: Call, answer: Answer) -> Operation {
     done(process, start_ns, end_ns, call, Outcome::Ok(answer))
 }
 
-/// An operation with any outcome.
+/// Creates an operation with the given outcome.
 pub fn done(process: u64, start_ns: u64, end_ns: u64, call: Call, outcome: Outcome) -> Operation {
     Operation { process, node: "node-1".to_owned(), start_ns, end_ns: Some(end_ns), call, outcome }
 }
@@ -25,7 +25,7 @@ pub fn unknown() -> Outcome {
 }
 
 pub fn history(operations: Vec<Operation>) -> History {
-    History::new(operations).expect("a history")
+    History::new(operations).expect("the history should be valid")
 }
 
 pub fn get(key: &str) -> Call {
@@ -64,12 +64,12 @@ pub fn lists(results: Vec<Option<Vec<u64>>>) -> Answer {
     Answer::Lists { results, revision: None }
 }
 
-/// Asserts that a report has this anomaly, with `shown` operations.
+/// Asserts that the report contains this anomaly with `count` operations.
 pub fn finds(report: &Report, anomaly: &str, shown: usize) {
     let found: Vec<_> = report.violations.iter().map(|v| (v.anomaly.as_str(), v.operations.len())).collect();
     assert!(
         found.contains(&(anomaly, shown)),
-        "{anomaly} with {shown} operations was to be found in {}, and found was {found:?}: {report:#?}",
+        "expected {anomaly} with {shown} operations from checker {}, found {found:?}: {report:#?}",
         report.checker
     );
     assert_eq!(report.violations_total, report.violations.len() as u64);
@@ -86,7 +86,7 @@ pub struct Sequential {
 }
 
 impl Sequential {
-    /// Applies a call; `None`: it fails for lack of money.
+    /// Applies a call. Returns `None` if a transfer fails because of insufficient funds.
     pub fn apply(&mut self, call: &Call) -> Option<Answer> {
         let revision = None;
         Some(match call {
@@ -149,7 +149,7 @@ impl Sequential {
     }
 }
 
-/// Whether some order of the operations keeps real time and explains every answer, found by trying all.
+/// Returns whether some order of the operations respects real time and explains every response, by trying all orders.
 pub fn has_an_order(operations: &[Operation]) -> bool {
     let left: Vec<&Operation> =
         operations.iter().filter(|operation| !matches!(operation.outcome, Outcome::Failed(_))).collect();

@@ -78,7 +78,7 @@ fn partition(scene: &Scene<'_>, view: &ClusterView, group: &GroupView) -> v1::Pa
         let data = status.and_then(|status| status.disk.as_ref());
         let own = group.partition.as_ref();
         let size = own
-            .map_or(data.map(|disk| disk.data_bytes), |own| own.bytes)
+            .map_or(data.and_then(flushed_bytes), |own| own.bytes)
             .map_or_else(String::new, |size| format!(", {}", bytes(size)));
         let (state, word) = match member_status(member) {
             MemberStatus::Down => ("down", "down"),
@@ -104,7 +104,7 @@ fn partition(scene: &Scene<'_>, view: &ClusterView, group: &GroupView) -> v1::Pa
         end: key(&group.range.end),
         leader,
         // A partition without a metadata record holds all of its leader's data.
-        bytes: group.partition.as_ref().map_or(disk.map(|disk| disk.data_bytes), |own| own.bytes),
+        bytes: group.partition.as_ref().map_or(disk.and_then(flushed_bytes), |own| own.bytes),
         writes_per_s: None,
         copies: copies.collect(),
     }
@@ -117,12 +117,47 @@ fn is_quarantined(scene: &Scene<'_>, group: &GroupView, node: &str) -> bool {
     copies.any(|copy| copy.node == node && copy.quarantine.is_some())
 }
 
-/// Formats a key for display, truncating it if it is long.
+/// Returns the size of a node's data files, or `None` before the first memtable flush. Until then the data is only in
+/// the log and in memory, so a size of 0 does not mean that there is no data.
+fn flushed_bytes(disk: &v1::Disk) -> Option<u64> {
+    (disk.data_bytes > 0).then_some(disk.data_bytes)
+}
+
+/// Formats a key for display, truncating it if it is long. As in the CLI, the key is escaped unless it is valid UTF-8
+/// without control characters.
 fn key(key: &[u8]) -> String {
     const SHOWN: usize = 40;
-    let text = String::from_utf8_lossy(key);
-    match text.char_indices().nth(SHOWN) {
-        Some((end, _)) => format!("{}…", &text[..end]),
-        None => text.into_owned(),
+    match std::str::from_utf8(key) {
+        Ok(text) if !text.chars().any(char::is_control) => match text.char_indices().nth(SHOWN) {
+            Some((end, _)) => format!("{}…", &text[..end]),
+            None => text.to_owned(),
+        },
+        _ if key.len() > SHOWN => format!("{}…", key[..SHOWN].escape_ascii()),
+        _ => key.escape_ascii().to_string(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn binary_boundaries_are_escaped() {
+        assert_eq!(key(b""), "");
+        assert_eq!(key("café/1".as_bytes()), "café/1");
+        assert_eq!(key(b"user/\x80\xff"), r"user/\x80\xff");
+        assert_eq!(key(b"a\x00"), r"a\x00");
+    }
+
+    #[test]
+    fn long_boundaries_are_truncated_between_characters() {
+        assert_eq!(key("é".repeat(41).as_bytes()), "é".repeat(40) + "…");
+        assert_eq!(key(&[0xff; 41]), r"\xff".repeat(40) + "…");
+    }
+
+    #[test]
+    fn the_size_is_unknown_before_the_first_flush() {
+        assert_eq!(flushed_bytes(&v1::Disk::default()), None);
+        assert_eq!(flushed_bytes(&v1::Disk { data_bytes: 4_096, ..v1::Disk::default() }), Some(4_096));
     }
 }

@@ -1,66 +1,66 @@
-// The whole page.
+// The root component of the console.
 import { useEffect, useLayoutEffect, useMemo, useRef, useState } from "preact/hooks";
 import { Details } from "./details";
-import { Feed, type Span } from "./feed/feed";
-import { Head, Live } from "./health/panel";
-import { type Says, says, tabTitle } from "./health/status";
+import { Feed, type TimeWindow } from "./feed/feed";
+import { Freshness, HealthPanel } from "./health/panel";
+import { type HealthStatus, healthStatus, tabTitle } from "./health/status";
 
-const PARTS = [
-  ["hour", "Last hour"],
+const SECTIONS = [
+  ["timeline", "Timeline"],
   ["requests", "Slow requests"],
   ["nodes", "Nodes"],
   ["partitions", "Partitions"],
-  ["trust", "Trust"],
+  ["integrity", "Integrity"],
 ];
 
 export function App() {
   const feed = useRef<Feed>(null);
-  const [seen, setSeen] = useState(() => {
-    feed.current = new Feed((next) => setSeen(next));
-    return feed.current.seen;
+  const [feedState, setFeedState] = useState(() => {
+    feed.current = new Feed((next) => setFeedState(next));
+    return feed.current.state;
   });
   useEffect(() => feed.current?.start(), []);
-  const { overview, silentFor } = seen;
-  const now = says(seen);
-  const title = tabTitle(now, overview);
-  // In one step with the page: a plain effect waits for the next frame, and until then the tab would say something else.
+  const { overview, staleMs } = feedState;
+  const status = healthStatus(feedState);
+  const title = tabTitle(status, overview);
+  // A layout effect updates the title together with the page. A plain effect would lag by one frame.
   useLayoutEffect(() => {
     document.title = title;
   }, [title]);
-  const choose = (span: Span) => feed.current?.choose(span);
-  const isOld = silentFor > 0;
+  const select = (timeWindow: TimeWindow) => feed.current?.select(timeWindow);
+  const isStale = staleMs > 0;
   return (
     <>
       <a class="skip" href="#main">
-        Skip to the state of the cluster
+        Skip to cluster health
       </a>
       <header class="bar">
         <div>
           <span class="brand">
             <svg viewBox="0 0 24 24" aria-hidden="true">
               <path d="M1 9c3.7 0 3.7-4 7.3-4s3.7 4 7.4 4S19.300 5 23 5v15H1z" class="wave" />
-              <path d="M1 15c3.7 0 3.7-4 7.3-4s3.7 4 7.4 4 3.6-4 7.3-4v9H1z" class="sea" />
+              <path d="M1 15c3.7 0 3.7-4 7.3-4s3.7 4 7.4 4 3.6-4 7.3-4v9H1z" class="accent" />
             </svg>
             <span>Maree-DB</span>
           </span>
           {overview?.title && <b class="title">{overview.title}</b>}
           {overview?.has_details && (
-            <nav aria-label="Parts of this page">
-              {PARTS.map(([id, name]) => (
+            <nav aria-label="Sections">
+              {SECTIONS.map(([id, name]) => (
                 <a key={id} href={`#${id}`}>
                   {name}
                 </a>
               ))}
             </nav>
           )}
-          <Live seen={seen} />
+          <Freshness feedState={feedState} />
         </div>
       </header>
       <main id="main" tabIndex={-1}>
-        <Head says={now} seen={seen} />
+        <HealthPanel status={status} feedState={feedState} />
         {overview?.has_details && (
-          <div class={isOld ? "stale" : ""}>
-            <Details overview={overview} seen={seen} choose={choose} />
+          <div class={isStale ? "stale" : ""}>
+            <Details overview={overview} feedState={feedState} select={select} />
           </div>
         )}
       </main>
@@ -76,15 +76,15 @@ export function App() {
           )}
         </p>
       </footer>
-      <Announce says={now} isOld={isOld} />
+      <Announce status={status} isStale={isStale} />
     </>
   );
 }
 
-// Screen readers say a new verdict once: not again when only a duration in it has grown.
-function Announce({ says: { level, headline, summary }, isOld }: { says: Says; isOld: boolean }) {
-  const verdict = isOld ? "old" : `${level} ${headline}`;
-  // biome-ignore lint/correctness/useExhaustiveDependencies: the other words may change without being news.
+// Announces each new verdict to screen readers once, and not again when only a duration in it changes.
+function Announce({ status: { level, headline, summary }, isStale }: { status: HealthStatus; isStale: boolean }) {
+  const verdict = isStale ? "stale" : `${level} ${headline}`;
+  // biome-ignore lint/correctness/useExhaustiveDependencies: changes to the remaining text must not trigger an announcement.
   const text = useMemo(() => `${headline}. ${summary}`, [verdict]);
   return (
     <div class="sr" role="status">

@@ -1,4 +1,4 @@
-// Numbers and times as people read them. Times are UTC, as in logs and on the command line.
+// Formats numbers and times. Times are in UTC, as in the logs and the CLI.
 
 const SECOND = 1000;
 const MINUTE = 60 * SECOND;
@@ -6,7 +6,7 @@ const HOUR = 60 * MINUTE;
 const DAY = 24 * HOUR;
 const MONTHS = ["Jan", "Feb", "Mar", "Apr", "May", "Jun", "Jul", "Aug", "Sep", "Oct", "Nov", "Dec"];
 
-/** 4,347 or 12.7k: three digits are enough to compare. */
+/** Formats a count, such as 4,347 or 12.7k. */
 export function count(value: number): string {
   if (value >= 999_500) return `${+(value / 1e6).toFixed(value < 1e7 ? 1 : 0)}M`;
   if (value >= 99_950) return `${Math.round(value / 1000)}k`;
@@ -15,21 +15,21 @@ export function count(value: number): string {
   return Math.round(value).toLocaleString("en");
 }
 
-/** How long something took: 0.3 ms, 71 ms, 1.2 s, 27 min. */
-export function took(us: number): string {
+/** Formats a latency, such as 0.3 ms, 71 ms, 1.2 s or 27 min. */
+export function formatLatency(us: number): string {
   const ms = us / 1000;
   if (us > 0 && ms < 0.095) return `${Math.round(us)} µs`;
   if (ms < 9.95) return `${+ms.toFixed(1)} ms`;
   if (ms < 999.5) return `${Math.round(ms)} ms`;
   if (ms < 2 * MINUTE) return `${+(ms / SECOND).toFixed(ms < 10 * SECOND ? 1 : 0)} s`;
-  return lasted(ms);
+  return formatDuration(ms);
 }
 
-/** The same without its unit, which then stands above: in milliseconds. */
-export const inMs = (us: number): string => String(+(us / 1000).toFixed(us < 99_500 ? 1 : 0));
+/** Formats a latency in milliseconds without a unit, for tables that have the unit in the header. */
+export const formatMs = (us: number): string => String(+(us / 1000).toFixed(us < 99_500 ? 1 : 0));
 
-/** For how long something lasts: 40 s, 5 min, 3 h, 4 d. */
-export function lasted(ms: number): string {
+/** Formats a duration, such as 40 s, 5 min, 3 h or 4 d. */
+export function formatDuration(ms: number): string {
   if (ms < 2 * MINUTE) return `${Math.max(0, Math.floor(ms / SECOND))} s`;
   if (ms < 2 * HOUR) return `${Math.floor(ms / MINUTE)} min`;
   if (ms < 2 * DAY) return `${Math.floor(ms / HOUR)} h`;
@@ -38,24 +38,24 @@ export function lasted(ms: number): string {
 
 export function bytes(value: number): string {
   const units = ["B", "KB", "MB", "GB", "TB", "PB"];
-  let at = 0;
+  let index = 0;
   let rest = value;
-  while (rest >= 999.5 && at < units.length - 1) {
+  while (rest >= 999.5 && index < units.length - 1) {
     rest /= 1000;
-    at++;
+    index++;
   }
-  return `${rest < 99.95 && at > 0 ? +rest.toFixed(1) : Math.round(rest)} ${units[at]}`;
+  return `${rest < 99.95 && index > 0 ? +rest.toFixed(1) : Math.round(rest)} ${units[index]}`;
 }
 
 export const percent = (share: number): string => `${Math.round(share * 100)} %`;
 
-/** 03:14:22 */
+/** Formats a time as 03:14:22. */
 export const clock = (unixMs: number): string => new Date(unixMs).toISOString().slice(11, 19);
 
-/** 03:14 */
+/** Formats a time as 03:14. */
 export const minute = (unixMs: number): string => clock(unixMs).slice(0, 5);
 
-/** 14 Dec, in one line. */
+/** Formats a date as 14 Dec, with a non-breaking space. */
 export function day(unixMs: number): string {
   const date = new Date(unixMs);
   return `${date.getUTCDate()}\u00a0${MONTHS[date.getUTCMonth()]}`;
@@ -63,6 +63,6 @@ export function day(unixMs: number): string {
 
 const isSameDay = (one: number, other: number): boolean => Math.floor(one / DAY) === Math.floor(other / DAY);
 
-/** 03:14:22 of today, or 14 Dec 03:14. */
-export const moment = (unixMs: number, now: number): string =>
+/** Formats a time as 03:14:22 if it is today, and otherwise as 14 Dec 03:14. */
+export const formatTimestamp = (unixMs: number, now: number): string =>
   isSameDay(unixMs, now) ? clock(unixMs) : `${day(unixMs)} ${minute(unixMs)}`;

@@ -1,25 +1,25 @@
-// Durations are counted in buckets, four at each doubling. Counts can be added; percentiles are read off the sums, never averaged.
+// Latency histograms have four buckets per doubling. Percentiles are computed from summed counts and never averaged.
 
 const FIRST_US = 50;
 const PER_DOUBLING = 4;
 
-/** Number of the bucket in which this duration lies, with its place in it as fraction: 3.5 is the middle of bucket 4. */
-export const place = (us: number): number => Math.log2(us / FIRST_US) * PER_DOUBLING;
+/** Returns the fractional bucket position of a latency. For example, 3.5 is the middle of bucket 4. */
+export const bucketPosition = (us: number): number => Math.log2(us / FIRST_US) * PER_DOUBLING;
 
-/** The duration at such a place. */
-export const duration = (place: number): number => FIRST_US * 2 ** (place / PER_DOUBLING);
+/** Returns the latency at a bucket position, in microseconds. */
+export const latencyAt = (position: number): number => FIRST_US * 2 ** (position / PER_DOUBLING);
 
-/** The place that this share of the counts does not exceed; null when nothing was counted. */
+/** Returns the bucket position of a quantile, or null if the histogram is empty. */
 export function quantile(counts: ArrayLike<number>, share: number): number | null {
-  let all = 0;
-  for (let n = 0; n < counts.length; n++) all += counts[n] ?? 0;
-  if (all === 0) return null;
-  const wanted = share * all;
+  let total = 0;
+  for (let n = 0; n < counts.length; n++) total += counts[n] ?? 0;
+  if (total === 0) return null;
+  const rank = share * total;
   let before = 0;
   for (let n = 0; n < counts.length; n++) {
-    const here = counts[n] ?? 0;
-    if (here > 0 && before + here >= wanted) return n - 1 + (wanted - before) / here;
-    before += here;
+    const count = counts[n] ?? 0;
+    if (count > 0 && before + count >= rank) return n - 1 + (rank - before) / count;
+    before += count;
   }
   return counts.length - 1;
 }

@@ -1,11 +1,11 @@
-// What the page does: live, stale, without streams, hidden; with the keyboard, without a clipboard, and with names that are markup.
+// Tests live updates, staleness, polling, keyboard use, copying and escaping against a fake node.
 import assert from "node:assert/strict";
 import { after, before, describe, type TestContext, test } from "node:test";
 import type { Browser, Page } from "playwright-core";
 import type { Overview } from "../src/api";
-import { errorsOf, findings, launch, withAxe } from "./browser";
-import { chain, chainCopy, soundChains } from "./fixtures/chains";
+import { axeViolations, errorsOf, launch, withAxe } from "./browser";
 import { type FakeNode, serve } from "./fake-node";
+import { chain, chainReplica, consistentChains } from "./fixtures/chains";
 import { STATES, type State } from "./fixtures/states";
 
 let browser: Browser;
@@ -37,109 +37,136 @@ async function open(t: TestContext, state: State, prepare: (page: Page) => Promi
 const heading = (page: Page, name: string) => page.getByRole("heading", { name });
 const changed = (state: State, overview: Partial<Overview>): State => ({ ...state, overview: { ...state.overview, ...overview } });
 
-describe("what the page does", { concurrency: 4 }, () => {
-  test("who led is left out while no node knows, as after a restart of all", async (t) => {
-    const { overview, story } = STATES.healthy;
-    const { page, errors } = await open(t, { overview, story: { ...story, leaders: [], isUnknown: true } });
-    await page.locator("#hour svg").getByText("Who leads").waitFor();
+const NEW_CLUSTER: State = { ...STATES.healthy, scenario: { ...STATES.healthy.scenario, age: 8000, events: [], marks: [] } };
+
+describe("console behaviour", { concurrency: 4 }, () => {
+  test("the leader track is empty when there are no samples, as after a full restart", async (t) => {
+    const { overview, scenario } = STATES.healthy;
+    const { page, errors } = await open(t, { overview, scenario: { ...scenario, leaders: [], isUnknown: true } });
+    await page.locator("#timeline svg").getByText("and node events").waitFor();
     assert.equal(await page.getByText("each partition has its own leader").count(), 0);
     assert.deepEqual(errors, []);
   });
 
-  test("a copy in quarantine is shown with its cause, and the meta group only when it has something to tell", async (t) => {
-    const { node, page, errors } = await open(t, STATES.mismatch);
-    const trust = page.locator("#trust");
-    const row = (name: RegExp) => trust.getByRole("row", { name });
-    await row(/^node3 in quarantine.*03:12:06.*leaf 88371002.*from node2.*88,371,019$/).waitFor();
-    assert.equal(await trust.getByRole("table").count(), 1);
-    const last_rebuild = { at_unix_ms: 0, cause: "damaged", cause_text: "<b>rot</b>", from: null, old_files: "state/suspect-1" };
-    const chains = [chain(0, [chainCopy("node2", { last_rebuild })]), ...soundChains(["node2"]).slice(1)];
-    node.tell(changed(STATES.healthy, { chains }));
-    await row(/^node2 the same Rebuilt.*<b>rot<\/b>/).waitFor();
-    assert.equal(await trust.getByRole("table").count(), 2);
+  test("a cluster that is seconds old fills its charts, and the window grows with the history", async (t) => {
+    const { node, page, errors } = await open(t, NEW_CLUSTER);
+    await heading(page, "Last 10 minutes").waitFor();
+    const line = await page.locator("#timeline .writes").boundingBox();
+    assert.ok(line && line.width > 500, `the throughput line is ${line?.width} px wide`);
+    assert.equal(await page.locator(".load .big").textContent(), "38 %");
+    node.publish(STATES.healthy);
+    await heading(page, "Last hour").waitFor();
     assert.deepEqual(errors, []);
   });
 
-  test("a new verdict comes by itself, is announced once, and leaves the focus where it is", async (t) => {
+  test("a time window that the user selected does not change automatically", async (t) => {
+    const { node, page } = await open(t, NEW_CLUSTER);
+    await heading(page, "Last 10 minutes").waitFor();
+    const hour = page.getByRole("button", { name: "1 h" });
+    await hour.click();
+    node.publish(changed(NEW_CLUSTER, { headline: "Updated" }));
+    await heading(page, "Updated").waitFor();
+    assert.equal(await hour.getAttribute("aria-pressed"), "true");
+  });
+
+  test("a quarantined replica is shown with its cause, and the meta group only after an incident", async (t) => {
+    const { node, page, errors } = await open(t, STATES.mismatch);
+    const integrity = page.locator("#integrity");
+    const row = (name: RegExp) => integrity.getByRole("row", { name });
+    await row(/^node3 quarantined.*03:12:06.*leaf 88371002.*from node2.*88,371,019$/).waitFor();
+    assert.equal(await integrity.getByRole("table").count(), 1);
+    const last_rebuild = { at_unix_ms: 0, cause: "damaged", cause_text: "<b>rot</b>", from: null, old_files: "state/suspect-1" };
+    const chains = [chain(0, [chainReplica("node2", { last_rebuild })]), ...consistentChains(["node2"]).slice(1)];
+    node.publish(changed(STATES.healthy, { chains }));
+    await row(/^node2 consistent Rebuilt.*<b>rot<\/b>/).waitFor();
+    assert.equal(await integrity.getByRole("table").count(), 2);
+    assert.deepEqual(errors, []);
+  });
+
+  test("a new verdict appears automatically, is announced once and does not move the focus", async (t) => {
     const { node, page, errors } = await open(t, STATES.healthy);
-    const said: string[] = [];
-    await page.exposeFunction("said", (text: string) => said.push(text));
+    const announced: string[] = [];
+    await page.exposeFunction("announced", (text: string) => announced.push(text));
     await page.evaluate(() => {
       const status = document.querySelector("[role=status]");
-      const tell = (window as unknown as { said(text: string): void }).said;
+      const publish = (window as unknown as { announced(text: string): void }).announced;
       if (status)
-        new MutationObserver(() => tell(status.textContent ?? "")).observe(status, { subtree: true, characterData: true, childList: true });
+        new MutationObserver(() => publish(status.textContent ?? "")).observe(status, {
+          subtree: true,
+          characterData: true,
+          childList: true,
+        });
     });
     const link = page.getByRole("link", { name: "node3" });
     await link.focus();
-    node.tell(STATES["node-down"]);
-    await heading(page, "Works, but node1 is down").waitFor();
-    // The same verdict with other words around it is no news.
-    node.tell(changed(STATES["node-down"], { summary: "Still so." }));
-    await page.locator("main").getByText("Still so.").waitFor();
-    assert.deepEqual(said.length, 1);
-    assert.match(said[0] ?? "", /^Works, but node1 is down and nothing is to spare\. Reads and writes work/);
+    node.publish(STATES["node-down"]);
+    await heading(page, "Available, but node1 is down").waitFor();
+    // A new summary for the same verdict is not announced.
+    node.publish(changed(STATES["node-down"], { summary: "Another summary." }));
+    await page.locator("main").getByText("Another summary.").waitFor();
+    assert.deepEqual(announced.length, 1);
+    assert.match(announced[0] ?? "", /^Available, but node1 is down and quorum is at risk\. Reads and writes are being served/);
     assert.ok(await link.evaluate((element) => element === document.activeElement));
     assert.deepEqual(errors, []);
   });
 
-  test("a node that falls silent makes the page old, with links to the others, until it speaks again", async (t) => {
+  test("the page is marked stale and links to other nodes while its node is unresponsive", async (t) => {
     const { node, page } = await open(t, STATES.healthy);
-    node.fallSilent();
-    await heading(page, "No word from node1 for").waitFor();
+    node.pause();
+    await heading(page, "No response from node1 for").waitFor();
     assert.match(await page.title(), /^\? payments-prod/);
     assert.match((await page.locator(".live").textContent()) ?? "", /node1, \d+ s old/);
     assert.equal(await page.getByRole("link", { name: "http://192.168.1.11:8080/cluster" }).count(), 1);
     assert.equal(await page.locator("main > .stale").count(), 1);
-    node.speak();
-    await heading(page, "All is well").waitFor();
+    node.resume();
+    await heading(page, "The cluster is healthy").waitFor();
     assert.equal(await page.locator(".stale").count(), 0);
   });
 
-  test("a node that is killed is missed as well", async (t) => {
+  test("the page is marked stale when its node is killed", async (t) => {
     const { node, page } = await open(t, STATES.healthy);
-    node.die();
-    await heading(page, "No word from node1 for").waitFor();
+    node.kill();
+    await heading(page, "No response from node1 for").waitFor();
   });
 
-  test("without a stream the page asks for both documents every 5 s", async (t) => {
+  test("without a stream, the page polls the overview and the history every 5 s", async (t) => {
     const { node, page } = await open(t, STATES.healthy, (page) => page.clock.install());
-    const asked = (path: string) => node.asked.filter((each) => each.startsWith(path)).length;
-    node.refuseStreams();
+    const requests = (path: string) => node.requests.filter((each) => each.startsWith(path)).length;
+    node.rejectStreams();
     const first = page.waitForResponse("**/v1/cluster/history?window=1h");
-    // It tries to get its stream back, and is refused.
+    // The page tries to reopen the stream, and the node rejects it.
     await page.waitForFunction(() => true);
     await page.clock.runFor(1100);
     await first;
     await page.getByText("node1, every 5 s").waitFor();
-    const before = asked("/v1/cluster/overview");
-    node.tell(STATES["no-quorum"]);
+    const before = requests("/v1/cluster/overview");
+    node.publish(STATES["no-quorum"]);
     const both = Promise.all([page.waitForResponse("**/v1/cluster/overview"), page.waitForResponse("**/v1/cluster/history?window=1h")]);
     await page.clock.runFor(5100);
     await both;
-    await heading(page, "Reads and writes wait").waitFor();
-    assert.equal(asked("/v1/cluster/overview"), before + 1);
+    await heading(page, "No quorum").waitFor();
+    assert.equal(requests("/v1/cluster/overview"), before + 1);
   });
 
-  test("a hidden tab closes its stream and asks every 15 s; looked at again, it is live at once", async (t) => {
+  test("a hidden tab polls every 15 s and resumes streaming when it becomes visible", async (t) => {
     const { node, page, errors } = await open(t, STATES.healthy, (page) => page.clock.install());
-    const turn = (hidden: boolean) =>
+    const setHidden = (hidden: boolean) =>
       page.evaluate((hidden) => {
         Object.defineProperty(document, "hidden", { configurable: true, value: hidden });
         document.dispatchEvent(new Event("visibilitychange"));
       }, hidden);
     const first = page.waitForResponse("**/v1/cluster/overview");
-    await turn(true);
+    await setHidden(true);
     await first;
-    await node.noStreams();
-    node.tell(STATES["no-quorum"]);
+    await node.streamsClosed();
+    node.publish(STATES["no-quorum"]);
     const second = page.waitForResponse("**/v1/cluster/overview");
     await page.clock.runFor(15_100);
     await second;
     await page.waitForFunction(() => document.title.startsWith("✕"));
-    node.tell(STATES.healthy);
-    await turn(false);
-    await heading(page, "All is well").waitFor();
+    node.publish(STATES.healthy);
+    await setHidden(false);
+    await heading(page, "The cluster is healthy").waitFor();
     await page.getByText("node1, live").waitFor();
     assert.deepEqual(errors, []);
   });
@@ -158,46 +185,46 @@ describe("what the page does", { concurrency: 4 }, () => {
     assert.deepEqual(errors, []);
   });
 
-  test("the keyboard moves through the hour, and chooses another time and another request", async (t) => {
+  test("the keyboard moves the timeline cursor and selects a time window and a request", async (t) => {
     const { node, page, errors } = await open(t, STATES["node-down"]);
-    const hour = page.getByRole("slider", { name: "Moments" });
-    const says = () => hour.getAttribute("aria-valuetext");
-    await hour.focus();
+    const timeline = page.getByRole("slider", { name: "Timeline" });
+    const valueText = () => timeline.getAttribute("aria-valuetext");
+    await timeline.focus();
     await page.keyboard.press("Home");
-    assert.match((await says()) ?? "", /^02:14:22: [\d.]+k reads, [\d,]+ writes a second; half ≤ [\d.]+ ms, 99 % ≤ [\d.]+ ms$/);
+    assert.match((await valueText()) ?? "", /^02:14:22: [\d.]+k reads, [\d,]+ writes per second; p50 [\d.]+ ms, p99 [\d.]+ ms$/);
     await page.keyboard.press("ArrowRight");
-    assert.match((await says()) ?? "", /^02:14:42: /);
+    assert.match((await valueText()) ?? "", /^02:14:42: /);
     await page.getByText("02:14:42: ").waitFor();
     for (const [name, title] of [
-      ["10 min", "The last 10 minutes"],
-      ["7 d", "The last 7 days"],
-      ["1 h", "The last hour"],
+      ["10 min", "Last 10 minutes"],
+      ["7 d", "Last 7 days"],
+      ["1 h", "Last hour"],
     ] as const) {
       await page.getByRole("button", { name, exact: true }).press("Enter");
       await heading(page, title).waitFor();
     }
-    assert.ok(node.asked.includes("/v1/cluster/history?window=7d"));
+    assert.ok(node.requests.includes("/v1/cluster/history?window=7d"));
     await page.getByRole("button", { name: /112 ms/ }).press("Space");
-    await page.getByRole("img", { name: /node3, written to disk: 109 ms/ }).waitFor();
+    await page.getByRole("img", { name: /node3, disk write: 109 ms/ }).waitFor();
     assert.deepEqual(errors, []);
   });
 
-  test("what nodes tell is text: no markup, no script, no request to elsewhere", async (t) => {
-    const evil = `<img src="http://127.0.0.9/x" onerror="alert(1)">`;
-    const replaced = JSON.stringify(STATES["node-down"].overview).replaceAll("node3", JSON.stringify(evil).slice(1, -1));
+  test("text from nodes is escaped and causes no scripts or external requests", async (t) => {
+    const markup = `<img src="http://127.0.0.9/x" onerror="alert(1)">`;
+    const replaced = JSON.stringify(STATES["node-down"].overview).replaceAll("node3", JSON.stringify(markup).slice(1, -1));
     const overview: Overview = JSON.parse(replaced);
     const [first] = overview.findings;
     if (first) first.steps = [{ text: "Look:", command: "", link: "javascript:alert(1)" }];
-    const foreign: string[] = [];
+    const hosts: string[] = [];
     const { node, page, errors } = await open(t, { ...STATES["node-down"], overview }, async (page) => {
-      page.on("request", (request) => new URL(request.url()).protocol !== "data:" && foreign.push(new URL(request.url()).host));
+      page.on("request", (request) => new URL(request.url()).protocol !== "data:" && hosts.push(new URL(request.url()).host));
       page.on("dialog", (dialog) => assert.fail(dialog.message()));
     });
-    await page.getByText(evil).first().waitFor();
+    await page.getByText(markup).first().waitFor();
     assert.equal(await page.locator("img, a[href^=javascript]").count(), 0);
-    assert.deepEqual([...new Set(foreign)], [new URL(node.url).host]);
+    assert.deepEqual([...new Set(hosts)], [new URL(node.url).host]);
     assert.deepEqual(errors, []);
-    // Should markup ever get in, the page's policy stops what it would run.
+    // Even if markup were injected, the Content Security Policy would block its scripts.
     const runs = await page.evaluate(() => {
       document.body.insertAdjacentHTML("beforeend", `<button id="evil" onclick="document.title = 'ran'"></button>`);
       document.getElementById("evil")?.click();
@@ -206,8 +233,8 @@ describe("what the page does", { concurrency: 4 }, () => {
     assert.equal(runs, false);
   });
 
-  test("what is not known is left out or called unknown, never 0", async (t) => {
-    const nothing = {
+  test("unknown values are omitted or labelled unknown, never shown as 0", async (t) => {
+    const unknowns = {
       lag_ms: null,
       requests_per_s: null,
       writes_per_s: null,
@@ -218,10 +245,10 @@ describe("what the page does", { concurrency: 4 }, () => {
       told_unix_ms: null,
       ring_share: null,
     };
-    const { overview, story } = STATES.healthy;
+    const { overview, scenario } = STATES.healthy;
     const nodes = overview.nodes.map((node) => ({
       ...node,
-      ...nothing,
+      ...unknowns,
       leads: false,
       daemons: [],
       state: "unknown",
@@ -233,7 +260,7 @@ describe("what the page does", { concurrency: 4 }, () => {
     };
     const state = {
       overview: { ...overview, nodes, partitions, load: { share: null, text: "" }, cluster_id: null },
-      story: { ...story, isUnknown: true },
+      scenario: { ...scenario, isUnknown: true },
     };
     const { page, errors } = await open(t, state);
     assert.equal(await page.locator(".load").getByText("unknown", { exact: true }).count(), 1);
@@ -249,7 +276,7 @@ describe("what the page does", { concurrency: 4 }, () => {
       "unknown",
       "",
     ]);
-    assert.match((await page.getByRole("slider").getAttribute("aria-valuetext")) ?? "", /nobody knows$/);
+    assert.match((await page.getByRole("slider").getAttribute("aria-valuetext")) ?? "", /no data$/);
     assert.deepEqual(errors, []);
   });
 
@@ -260,37 +287,37 @@ describe("what the page does", { concurrency: 4 }, () => {
     await page.setViewportSize({ width: 390, height: 844 });
     await page.waitForFunction(() => (document.querySelector(".chart svg")?.clientWidth ?? innerWidth) < innerWidth);
     assert.equal(await page.evaluate("document.documentElement.scrollWidth - innerWidth"), 0);
-    assert.deepEqual(await findings(page), []);
+    assert.deepEqual(await axeViolations(page), []);
     assert.deepEqual(errors, []);
   });
 
-  test("the keyboard goes through many partitions", async (t) => {
+  test("the keyboard navigates the partition grid", async (t) => {
     const { page, errors } = await open(t, STATES.large);
     const slider = page.getByRole("slider", { name: "Partitions" });
     await slider.focus();
     await page.keyboard.press("Home");
-    await page.getByText("0: first key to feed/01, node1 leads, 310 MB, ").waitFor();
+    await page.getByText("0: first key to feed/01, leader node1, 310 MB, ").waitFor();
     for (const key of ["ArrowRight", "ArrowDown", "ArrowUp"]) await page.keyboard.press(key);
-    assert.match((await slider.getAttribute("aria-valuetext")) ?? "", /^1: feed\/01 to feed\/02, node2 leads/);
+    assert.match((await slider.getAttribute("aria-valuetext")) ?? "", /^1: feed\/01 to feed\/02, leader node2/);
     await page.getByRole("button", { name: "Show the other 22 nodes" }).press("Enter");
     assert.equal(await page.locator("#nodes tbody tr").count(), 25);
     assert.deepEqual(errors, []);
   });
 
-  test("the page of an updated node loads itself anew", async (t) => {
+  test("the page reloads after its node is upgraded", async (t) => {
     const { node, page } = await open(t, STATES.healthy);
     const loaded = page.waitForEvent("load");
-    node.tell(changed(STATES.healthy, { version: "1.1.0" }));
+    node.publish(changed(STATES.healthy, { version: "1.1.0" }));
     await loaded;
     await page.getByText("node1 runs Maree-DB 1.1.0.").waitFor();
-    assert.equal(node.asked.filter((path) => path === "/cluster").length, 2);
+    assert.equal(node.requests.filter((path) => path === "/cluster").length, 2);
   });
 
-  test("a node that refuses to tell is quoted", async (t) => {
+  test("an error response is shown with its message and remedy", async (t) => {
     const { node, page } = await open(t, STATES.healthy);
-    node.refuseAll("The gateway has no room for another request.", "Ask again in a second.");
+    node.rejectAll("The node is overloaded.", "Retry in a second.");
     await page.reload();
-    await heading(page, "This node does not tell how the cluster is").waitFor();
-    await page.locator("main").getByText("The gateway has no room for another request. Ask again in a second.").waitFor();
+    await heading(page, "The cluster status is unavailable").waitFor();
+    await page.locator("main").getByText("The node is overloaded. Retry in a second.").waitFor();
   });
 });

@@ -1,4 +1,4 @@
-// Chromium as the tests use it: from MAREEDB_CHROMIUM or PATH.
+// Browser helpers for the tests. Chromium is taken from MAREEDB_CHROMIUM or PATH.
 import { execFileSync } from "node:child_process";
 import { accessSync, constants, mkdirSync } from "node:fs";
 import { createRequire } from "node:module";
@@ -9,11 +9,11 @@ import { type Browser, chromium, type Page, type Response } from "playwright-cor
 const require = createRequire(import.meta.url);
 
 function executable(): string {
-  const named = process.env.MAREEDB_CHROMIUM;
-  const places = (process.env.PATH ?? "")
+  const configured = process.env.MAREEDB_CHROMIUM;
+  const candidates = (process.env.PATH ?? "")
     .split(delimiter)
     .flatMap((folder) => ["chromium", "chromium-browser", "google-chrome"].map((name) => join(folder, name)));
-  const found = [named, ...places].find((path) => {
+  const found = [configured, ...candidates].find((path) => {
     try {
       accessSync(path ?? "", constants.X_OK);
       return true;
@@ -21,18 +21,18 @@ function executable(): string {
       return false;
     }
   });
-  if (!found) throw new Error("there is no chromium: install it, or name one in MAREEDB_CHROMIUM");
+  if (!found) throw new Error("Chromium was not found: install it, or set MAREEDB_CHROMIUM to its path");
   return found;
 }
 
-/** Makes the browser of `home` trust the authority in its ca.pem. */
+/** Adds `home`/ca.pem to the certificate store in `home`. */
 export function trust(home: string): void {
   const store = join(home, ".pki/nssdb");
   mkdirSync(store, { recursive: true });
   execFileSync("certutil", ["-d", `sql:${store}`, "-A", "-t", "C,,", "-n", "mareedb", "-i", join(home, "ca.pem")]);
 }
 
-/** `home` has the authorities that it trusts. */
+/** Launches Chromium, optionally with the certificate store in `home`. */
 export const launch = (home?: string): Promise<Browser> =>
   chromium.launch({
     ...(home && { env: { HOME: home } }),
@@ -47,10 +47,10 @@ export const launch = (home?: string): Promise<Browser> =>
     ],
   });
 
-/** Chromium ends its requests when it takes new settings for the network or for TLS, as it may soon after its start. The page has no part in that. */
+/** Chromium aborts requests when it reloads its network or TLS settings, which can happen soon after it starts. */
 const SETTINGS_CHANGED = /net::ERR_(NETWORK|CERT_VERIFIER|CERT_DATABASE)_CHANGED/;
 
-/** Goes to an address, and again if the browser itself has ended the request. */
+/** Navigates to an address, and retries if the browser itself aborted the request. */
 export async function visit(page: Page, address: string, tries = 3): Promise<Response | null> {
   try {
     return await page.goto(address);
@@ -60,7 +60,7 @@ export async function visit(page: Page, address: string, tries = 3): Promise<Res
   }
 }
 
-/** Everything that the browser's console calls an error, and what the page throws. */
+/** Collects the page's console errors, warnings and uncaught exceptions. */
 export function errorsOf(page: Page): string[] {
   const errors: string[] = [];
   page.on("console", (message) => {
@@ -74,8 +74,8 @@ export async function withAxe(page: Page): Promise<void> {
   await page.addInitScript({ path: require.resolve("axe-core") });
 }
 
-/** What axe finds wrong, a line each. Only contrast depends on the colours. */
-export async function findings(page: Page, only?: string[]): Promise<string[]> {
+/** Returns one line for each accessibility violation. `only` restricts the check to the given axe rules. */
+export async function axeViolations(page: Page, only?: string[]): Promise<string[]> {
   const options: axe.RunOptions = { resultTypes: ["violations"], ...(only && { runOnly: { type: "rule", values: only } }) };
   const results = await page.evaluate((options) => (window as unknown as { axe: typeof axe }).axe.run(document, options), options);
   return results.violations.flatMap(({ id, nodes }) => nodes.map((node) => `${id}: ${node.target.join(" ")}: ${node.failureSummary}`));

@@ -1,5 +1,5 @@
-// The six things that the clustering guide lists of the dashboard, for scripts/guide: guide.ts ADDRESS raft|bft NODE...
-// With TLS, the variables CA and PASSWORD have the authority and anna's password.
+// Checks the six dashboard features that the clustering guide lists. Usage: guide.ts ADDRESS raft|bft NODE...
+// scripts/guide runs this. With TLS, CA holds the CA certificate and PASSWORD holds anna's password.
 import assert from "node:assert/strict";
 import { mkdtempSync, rmSync, writeFileSync } from "node:fs";
 import { tmpdir } from "node:os";
@@ -23,10 +23,10 @@ try {
     await found.waitFor();
     console.log(`${what}: ${(await found.innerText()).replace(/\s+/g, " ").slice(0, 150)}`);
   };
-  await shows("health, lag, throughput and latency", "#nodes thead", /State.*Behind by.*Requests a second.*99 % of writes/s);
+  await shows("health, lag, throughput and latency", "#nodes thead", /Health.*Replication lag.*Throughput.*Write p99/s);
   for (const node of nodes) await shows(node, "#nodes tbody tr", new RegExp(`^${node}.*\\d.ms`, "s"));
   await shows("partitions", "#partitions", nodes[0] ?? "");
-  await shows("TamperLock", "#trust", `All ${nodes.length} copies have the same history.`);
+  await shows("TamperLock", "#integrity", `All ${nodes.length} replicas have the same history.`);
   if (mode === "bft") await shows("votes", "#votes", /Block [\d,]+ was decided/);
   else await shows("elections", "#leaders", nodes[0] ?? "");
   assert.deepEqual(errors, []);

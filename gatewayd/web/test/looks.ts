@@ -1,29 +1,29 @@
-// Each state is shown as it should be: wide and on a phone, light and dark, without an error, and with nothing that axe finds.
+// Renders every fixture at desktop and phone width, in light and dark mode, and checks for errors and accessibility.
 import assert from "node:assert/strict";
 import { after, before, describe, test } from "node:test";
 import type { Browser, Page } from "playwright-core";
-import { errorsOf, findings, launch, withAxe } from "./browser";
+import { axeViolations, errorsOf, launch, withAxe } from "./browser";
 import { type FakeNode, serve } from "./fake-node";
 import { type Name, STATES } from "./fixtures/states";
 
-const SIGNS: Record<string, string> = { ok: "✓", warn: "▲", bad: "✕", unknown: "?" };
+const SYMBOLS: Record<string, string> = { ok: "✓", warn: "▲", bad: "✕", unknown: "?" };
 
-async function look(page: Page, node: FakeNode, name: Name): Promise<void> {
+async function checkState(page: Page, node: FakeNode, name: Name): Promise<void> {
   const { overview } = STATES[name];
-  node.tell(STATES[name]);
+  node.publish(STATES[name]);
   await page.getByRole("heading", { name: overview.headline, exact: true }).waitFor();
-  assert.equal(await page.title(), `${SIGNS[overview.level]} payments-prod – ${overview.headline}`);
-  for (const finding of overview.findings) await page.getByRole("heading", { name: finding.headline }).waitFor();
+  assert.equal(await page.title(), `${SYMBOLS[overview.level]} payments-prod – ${overview.headline}`);
+  for (const finding of overview.findings) await page.getByRole("heading", { name: finding.headline, exact: true }).waitFor();
   for (const step of overview.findings.flatMap((finding) => finding.steps))
     await page
       .getByText(step.command || step.link, { exact: true })
       .first()
       .waitFor();
   assert.equal(await page.getByRole("heading", { name: "Nodes", exact: true }).count(), overview.has_details ? 1 : 0);
-  assert.equal(await page.evaluate("document.documentElement.scrollWidth - innerWidth"), 0, "nothing lies beside the page");
+  assert.equal(await page.evaluate("document.documentElement.scrollWidth - innerWidth"), 0, "the page must not scroll horizontally");
 }
 
-describe("what is shown", { concurrency: 2 }, () => {
+describe("rendering", { concurrency: 2 }, () => {
   let browser: Browser;
   before(async () => {
     browser = await launch();
@@ -38,14 +38,14 @@ describe("what is shown", { concurrency: 2 }, () => {
       const errors = errorsOf(page);
       await withAxe(page);
       await page.goto(node.url);
-      // One page goes through all of them, as it does when a cluster changes.
+      // One page goes through all states, as it would on a changing cluster.
       for (const name of Object.keys(STATES) as Name[])
         await t.test(name, async () => {
           await page.emulateMedia({ colorScheme: "light" });
-          await look(page, node, name);
-          assert.deepEqual(await findings(page), []);
+          await checkState(page, node, name);
+          assert.deepEqual(await axeViolations(page), []);
           await page.emulateMedia({ colorScheme: "dark" });
-          assert.deepEqual(await findings(page, ["color-contrast"]), []);
+          assert.deepEqual(await axeViolations(page, ["color-contrast"]), []);
           assert.deepEqual(errors, []);
         });
       await page.close();

@@ -1,4 +1,4 @@
-// Takes pictures of the states, to be looked at: tools/run test/shots.ts FOLDER [STATE ...]
+// Takes screenshots of the fixtures for manual review: tools/run test/screenshots.ts FOLDER [STATE ...]
 import { mkdirSync } from "node:fs";
 import { launch } from "./browser";
 import { serve } from "./fake-node";
@@ -17,14 +17,14 @@ for (const name of (names.length > 0 ? names : Object.keys(STATES)) as Name[]) {
     await page.getByRole("heading", { name: STATES[name].overview.headline }).waitFor();
     if (STATES[name].overview.has_details) await page.locator(".chart svg").waitFor();
     if (name === "stale") {
-      node.fallSilent();
-      await page.getByRole("heading", { name: "No word from" }).waitFor();
+      node.pause();
+      await page.getByRole("heading", { name: "No response from" }).waitFor();
     }
     for (const colorScheme of ["light", "dark"] as const) {
       await page.emulateMedia({ colorScheme });
       await page.screenshot({ path: `${folder}/${name}-${size}-${colorScheme}.png`, fullPage: true, caret: "initial" });
     }
-    node.speak();
+    node.resume();
     await page.close();
   }
   await node.close();

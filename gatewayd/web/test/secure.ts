@@ -1,4 +1,4 @@
-// The console of a closed cluster that requires TLS, in a browser that checks certificates. MAREEDB_BIN: the folder of both executables.
+// Tests the console on a cluster that requires TLS and authentication. MAREEDB_BIN is the directory of both executables.
 import assert from "node:assert/strict";
 import { execFileSync } from "node:child_process";
 import { mkdtempSync, rmSync } from "node:fs";
@@ -10,11 +10,11 @@ import { start } from "./cluster";
 
 const PASSWORD = "correct horse battery";
 
-test("a browser that trusts the CA shows the console to a user, and to nobody else", async (t) => {
+test("the console requires a trusted CA and valid credentials", async (t) => {
   const bin = (name: string) => resolve(process.env.MAREEDB_BIN ?? "", name);
   const home = mkdtempSync(join(tmpdir(), "mareedb-browser-"));
   t.after(() => rmSync(home, { recursive: true }));
-  const cli = (...words: string[]) => execFileSync(bin("maree-db-cli"), words, { cwd: home, input: PASSWORD, env: {} });
+  const cli = (...args: string[]) => execFileSync(bin("maree-db-cli"), args, { cwd: home, input: PASSWORD, env: {} });
   const cluster = await start(bin("maree-db-server"), (nodes) => {
     cli("cert", "init");
     cli("cert", "issue", ...nodes.map((node) => `${node.name}=${node.host}`));
@@ -24,26 +24,26 @@ test("a browser that trusts the CA shows the console to a user, and to nobody el
   const [first] = cluster.nodes;
   assert.ok(first);
   const admin = (line: string) => cli("--config", first.config, "--timeout", "30s", ...line.split(" "));
-  // At its port, since the socket is not there at once.
+  // Connect over TCP, because the local socket does not exist immediately.
   admin(`cluster wait --limit 1m --endpoint ${first.host}`);
   admin("user add anna --power monitor");
   admin("auth close");
 
   const address = `${first.rest.replace("http:", "https:")}/cluster`;
-  const doubting = await launch(home);
-  t.after(() => doubting.close());
-  await assert.rejects(visit(await doubting.newPage(), address), /ERR_CERT_AUTHORITY_INVALID/);
-  await doubting.close();
+  const withoutCa = await launch(home);
+  t.after(() => withoutCa.close());
+  await assert.rejects(visit(await withoutCa.newPage(), address), /ERR_CERT_AUTHORITY_INVALID/);
+  await withoutCa.close();
 
   trust(home);
   const browser = await launch(home);
   t.after(() => browser.close());
-  const stranger = await browser.newPage({ httpCredentials: { username: "anna", password: "a wrong guess" } });
-  assert.equal((await visit(stranger, address))?.status(), 401);
+  const unauthenticated = await browser.newPage({ httpCredentials: { username: "anna", password: "a wrong guess" } });
+  assert.equal((await visit(unauthenticated, address))?.status(), 401);
   const page = await browser.newPage({ httpCredentials: { username: "anna", password: PASSWORD } });
   const errors = errorsOf(page);
   await visit(page, address);
-  await page.locator("#trust").getByText("All 3 copies have the same history.").waitFor();
+  await page.locator("#integrity").getByText("All 3 replicas have the same history.").waitFor();
   await page.locator(".chart svg").waitFor();
   assert.deepEqual(errors, []);
 });

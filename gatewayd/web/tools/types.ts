@@ -1,4 +1,4 @@
-// Makes TypeScript types of the messages in proto files, as they stand in JSON documents.
+// Generates TypeScript types for the JSON form of protobuf messages.
 
 const SCALARS: Record<string, string> = {
   double: "number",
@@ -11,17 +11,17 @@ const SCALARS: Record<string, string> = {
   string: "string",
   bytes: "string",
 };
-// Numbers that are decimal strings, as api/build.rs has it.
-const LARGE = /revision$|^log_index$/;
+// Integer fields that are encoded as decimal strings. This must match api/build.rs.
+const STRING_ENCODED = /revision$|^log_index$/;
 
-// A field that may be absent is null there, and so is a message within a message.
+// Optional fields and nested messages are null in JSON when absent.
 function typeOf(rule: string | undefined, type: string, field: string): string {
-  const name = type === "uint64" && LARGE.test(field) ? "string" : (SCALARS[type] ?? type);
+  const name = type === "uint64" && STRING_ENCODED.test(field) ? "string" : (SCALARS[type] ?? type);
   if (rule === "repeated") return `${name}[]`;
   return rule === "optional" || !(type in SCALARS) ? `${name} | null` : name;
 }
 
-// Whatever this does not know ends the build: a type that is left out would be missed only in a browser.
+// Unsupported syntax fails the build, because a skipped type would only be noticed in a browser.
 export function types(proto: string): string {
   const lines: string[] = [];
   let inside = false;
@@ -38,10 +38,11 @@ export function types(proto: string): string {
       inside = false;
       lines.push("}");
     } else if (field && inside) lines.push(`  ${field[3]}: ${typeOf(field[1], field[2] ?? "", field[3] ?? "")};`);
-    else throw new Error(`a proto has a line that gatewayd/web/tools/types.ts does not know: ${line}`);
+    else throw new Error(`gatewayd/web/tools/types.ts cannot parse this proto line: ${line}`);
   }
   return lines
     .join("\n")
+    .replace(/ \*\/\n( *)\/\*\*/g, "\n$1 *")
     .replace(/\n{3,}/g, "\n\n")
     .trim();
 }

@@ -1,148 +1,173 @@
-// Keeps what the page shows up to date: by a stream while somebody looks, by questions when the node has no stream left or the tab is hidden.
+// Keeps the page up to date. Uses the event stream, and polls when the tab is hidden or the node rejects the stream.
 import type { History, Overview } from "../api";
-import { ask } from "./request";
+import { defaultWindow } from "../timeline/zoom";
+import { fetchJson } from "./request";
 import { open } from "./stream";
 
-export type Span = "10m" | "1h" | "6h" | "7d";
+export type TimeWindow = "10m" | "1h" | "6h" | "7d";
 
-/** What is known. */
-export interface Seen {
+/** The data received so far, and its freshness. */
+export interface FeedState {
   overview: Overview | null;
-  /** When that came, by this browser's clock. */
-  heardAt: number;
-  /** For how long nothing has come, in milliseconds; 0 while all is as it should be. */
-  silentFor: number;
-  /** Seconds between two overviews. */
-  every: number;
-  /** Why there is no overview; empty when there is one. */
-  problem: string;
+  /** When the overview arrived, by the browser's clock. */
+  receivedAt: number;
+  /** Milliseconds since the last overview if the next one is overdue, otherwise 0. */
+  staleMs: number;
+  /** Seconds between overviews. */
+  interval: number;
+  /** Why the last overview request failed; empty after a success. */
+  overviewError: string;
   history: History | null;
-  /** The time that was asked for; the history may still be another one's. */
-  span: Span;
-  /** Why that history did not come. */
-  missing: string;
+  /** The selected time window. `history` may still belong to the previous one. */
+  timeWindow: TimeWindow;
+  /** Why the last history request failed; empty after a success. */
+  historyError: string;
 }
 
-const reasonOf = (error: unknown): string => (error instanceof Error ? error.message : String(error));
+const messageOf = (error: unknown): string => (error instanceof Error ? error.message : String(error));
 
-const AGAIN_MS = 1000;
+const RECONNECT_MS = 1000;
 const POLL_MS = 5000;
-const HIDDEN_MS = 15_000;
-// A page that got no stream tries again after that.
-const STREAM_AGAIN_MS = 60_000;
-// More than one overview must be missing.
-const LATE_MS = 4500;
-// How often a history is asked for when it does not come by the stream.
-const HISTORY_MS: Record<Span, number> = { "10m": 5000, "1h": 5000, "6h": 60_000, "7d": 300_000 };
+const HIDDEN_POLL_MS = 15_000;
+// How long to poll before retrying a rejected stream.
+const STREAM_RETRY_MS = 60_000;
+// Long enough that one missed overview does not make the page stale.
+const OVERDUE_MS = 4500;
+// Polling intervals for a history that the stream does not deliver.
+const HISTORY_MS: Record<TimeWindow, number> = { "10m": 3000, "1h": 5000, "6h": 60_000, "7d": 300_000 };
 
 export class Feed {
-  seen: Seen = { overview: null, heardAt: Date.now(), silentFor: 0, every: 1, problem: "", history: null, span: "1h", missing: "" };
-  readonly #show: (seen: Seen) => void;
+  state: FeedState = {
+    overview: null,
+    receivedAt: Date.now(),
+    staleMs: 0,
+    interval: 1,
+    overviewError: "",
+    history: null,
+    timeWindow: "1h",
+    historyError: "",
+  };
+  readonly #onChange: (state: FeedState) => void;
   #close = () => {};
-  #next = 0;
-  #historyNext = 0;
-  #streams = false;
-  #streamFrom = 0;
-  // Counts how often the page began to follow anew; what was under way before is over then.
-  #turn = 0;
-  // A page that is looked at again gets time to ask.
+  #timer = 0;
+  #historyTimer = 0;
+  #isStreaming = false;
+  #streamRetryAt = 0;
+  // Incremented on each reconnect, so that responses to earlier polls are ignored.
+  #generation = 0;
+  // A tab that becomes visible is not marked stale before this time.
   #graceUntil = 0;
+  // Until the user selects a time window, it follows the amount of history.
+  #isWindowAutomatic = true;
 
-  constructor(show: (seen: Seen) => void) {
-    this.#show = show;
+  constructor(onChange: (state: FeedState) => void) {
+    this.#onChange = onChange;
   }
 
   start(): void {
-    document.addEventListener("visibilitychange", () => this.#follow());
-    // A page that the browser has kept for the way back has lost its stream.
-    addEventListener("pageshow", (event) => event.persisted && this.#follow());
-    setInterval(() => this.#lookAtClock(), 1000);
-    this.#follow();
+    document.addEventListener("visibilitychange", () => this.#connect());
+    // A page restored from the back/forward cache has lost its stream.
+    addEventListener("pageshow", (event) => event.persisted && this.#connect());
+    setInterval(() => this.#checkStaleness(), 1000);
+    this.#connect();
   }
 
-  choose(span: Span): void {
-    this.#change({ span, missing: "" });
-    this.#askHistory();
+  select(timeWindow: TimeWindow): void {
+    this.#isWindowAutomatic = false;
+    this.#setWindow(timeWindow);
   }
 
-  #change(change: Partial<Seen>): void {
-    this.seen = { ...this.seen, ...change };
-    this.#show(this.seen);
+  #setWindow(timeWindow: TimeWindow): void {
+    this.#update({ timeWindow, historyError: "" });
+    this.#fetchHistory();
   }
 
-  #follow(): void {
-    this.#turn++;
+  #update(update: Partial<FeedState>): void {
+    this.state = { ...this.state, ...update };
+    this.#onChange(this.state);
+  }
+
+  #connect(): void {
+    this.#generation++;
     this.#close();
-    clearTimeout(this.#next);
-    clearTimeout(this.#historyNext);
-    this.#streams = false;
-    this.#graceUntil = Date.now() + LATE_MS;
+    clearTimeout(this.#timer);
+    clearTimeout(this.#historyTimer);
+    this.#isStreaming = false;
+    this.#graceUntil = Date.now() + OVERDUE_MS;
     if (document.hidden) {
-      this.#poll(HIDDEN_MS);
+      this.#poll(HIDDEN_POLL_MS);
       return;
     }
     this.#openStream();
-    if (this.seen.span !== "1h") this.#askHistory();
+    if (this.state.timeWindow !== "1h") this.#fetchHistory();
   }
 
   #openStream(): void {
-    this.#streams = true;
+    this.#isStreaming = true;
     this.#close = open({
-      overview: (overview) => this.#heard(overview, 1),
-      history: (history) => this.seen.span === "1h" && this.#change({ history }),
-      ended: (refused) => {
-        this.#streams = false;
-        if (refused) {
-          this.#streamFrom = Date.now() + STREAM_AGAIN_MS;
+      overview: (overview) => this.#onOverview(overview, 1),
+      history: (history) => this.#onHistory(history),
+      closed: (rejected) => {
+        this.#isStreaming = false;
+        if (rejected) {
+          this.#streamRetryAt = Date.now() + STREAM_RETRY_MS;
           this.#poll(POLL_MS);
-          this.#askHistory();
-        } else this.#next = setTimeout(() => this.#openStream(), AGAIN_MS);
+          this.#fetchHistory();
+        } else this.#timer = setTimeout(() => this.#openStream(), RECONNECT_MS);
       },
     });
   }
 
-  async #poll(every: number): Promise<void> {
-    const turn = this.#turn;
+  async #poll(interval: number): Promise<void> {
+    const generation = this.#generation;
     const isHidden = document.hidden;
     try {
-      const overview = await ask<Overview>("/v1/cluster/overview");
-      if (turn === this.#turn) this.#heard(overview, every / 1000);
+      const overview = await fetchJson<Overview>("/v1/cluster/overview");
+      if (generation === this.#generation) this.#onOverview(overview, interval / 1000);
     } catch (error) {
-      this.#change({ problem: reasonOf(error) });
-      if (isHidden) this.#lookAtClock(true);
+      this.#update({ overviewError: messageOf(error) });
+      if (isHidden) this.#checkStaleness(true);
     }
-    if (turn !== this.#turn) return;
-    this.#next = setTimeout(() => (isHidden || Date.now() < this.#streamFrom ? this.#poll(every) : this.#openStream()), every);
+    if (generation !== this.#generation) return;
+    this.#timer = setTimeout(() => (isHidden || Date.now() < this.#streamRetryAt ? this.#poll(interval) : this.#openStream()), interval);
   }
 
-  async #askHistory(): Promise<void> {
-    clearTimeout(this.#historyNext);
-    const { span } = this.seen;
+  async #fetchHistory(): Promise<void> {
+    clearTimeout(this.#historyTimer);
+    const { timeWindow } = this.state;
     try {
-      const history = await ask<History>(`/v1/cluster/history?window=${span}`);
-      if (span === this.seen.span) this.#change({ history, missing: "" });
+      const history = await fetchJson<History>(`/v1/cluster/history?window=${timeWindow}`);
+      this.#onHistory(history);
     } catch (error) {
-      this.#change({ missing: reasonOf(error) });
+      this.#update({ historyError: messageOf(error) });
     }
-    const comes = span === "1h" && this.#streams;
-    if (span === this.seen.span && !document.hidden && !comes) {
-      clearTimeout(this.#historyNext);
-      this.#historyNext = setTimeout(() => this.#askHistory(), HISTORY_MS[span]);
+    const isStreamed = timeWindow === "1h" && this.#isStreaming;
+    if (timeWindow === this.state.timeWindow && !document.hidden && !isStreamed) {
+      clearTimeout(this.#historyTimer);
+      this.#historyTimer = setTimeout(() => this.#fetchHistory(), HISTORY_MS[timeWindow]);
     }
   }
 
-  #heard(overview: Overview, every: number): void {
-    // An updated node has a page of its own version. Behind a load balancer the next answer may be that of another node.
-    const { overview: last } = this.seen;
+  #onHistory(history: History): void {
+    const { timeWindow } = this.state;
+    if (history.window === timeWindow) this.#update({ history, historyError: "" });
+    if (!this.#isWindowAutomatic || history.window !== "1h") return;
+    const preferred = defaultWindow(history);
+    if (preferred !== timeWindow) this.#setWindow(preferred);
+  }
+
+  #onOverview(overview: Overview, interval: number): void {
+    // Reload after an upgrade to get the matching page. Compare the node too, because a load balancer may switch nodes.
+    const { overview: last } = this.state;
     if (last?.observed_by === overview.observed_by && last.version !== overview.version) location.reload();
-    this.#change({ overview, every, heardAt: Date.now(), silentFor: 0, problem: "" });
+    this.#update({ overview, interval, receivedAt: Date.now(), staleMs: 0, overviewError: "" });
   }
 
-  // A hidden tab's clock may stand still, so there only a question without an answer makes the page old.
-  #lookAtClock(failed = false): void {
+  // Browsers suspend timers in hidden tabs, so only a failed request makes a hidden page stale.
+  #checkStaleness(failed = false): void {
     const now = Date.now();
-    const age = now - this.seen.heardAt;
-    const isLate = now > this.#graceUntil && age > this.seen.every * 1000 + LATE_MS;
-    if (isLate && (failed || !document.hidden)) this.#change({ silentFor: age });
+    const age = now - this.state.receivedAt;
+    const isLate = now > this.#graceUntil && age > this.state.interval * 1000 + OVERDUE_MS;
+    if (isLate && (failed || !document.hidden)) this.#update({ staleMs: age });
   }
 }

@@ -1,18 +1,18 @@
-// One question to the node that serves this page.
+// Sends requests to the node that serves this page.
 
-/** What a node answers instead of a document. */
-export interface Refusal {
+/** The body of an error response. */
+export interface ErrorResponse {
   code: string;
   message: string;
   remedy: string | null;
 }
 
-const PATIENCE_MS = 4000;
+const TIMEOUT_MS = 4000;
 
-/** The document at this path. Throws when none comes in time, with the node's own words if it has said why. */
-export async function ask<T>(path: string): Promise<T> {
-  const answer = await fetch(path, { signal: AbortSignal.timeout(PATIENCE_MS), headers: { accept: "application/json" } });
-  if (answer.ok) return answer.json();
-  const refusal: Partial<Refusal> = await answer.json().catch(() => ({}));
-  throw new Error([refusal.message ?? `The node answered with status ${answer.status}.`, refusal.remedy].filter(Boolean).join(" "));
+/** Fetches a JSON document. Throws on a timeout or an error response, with the node's message if there is one. */
+export async function fetchJson<T>(path: string): Promise<T> {
+  const response = await fetch(path, { signal: AbortSignal.timeout(TIMEOUT_MS), headers: { accept: "application/json" } });
+  if (response.ok) return response.json();
+  const error: Partial<ErrorResponse> = await response.json().catch(() => ({}));
+  throw new Error([error.message ?? `The node responded with status ${response.status}.`, error.remedy].filter(Boolean).join(" "));
 }

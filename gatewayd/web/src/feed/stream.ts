@@ -1,40 +1,40 @@
-// The node's events. A browser tells neither why it got none nor that a host has fallen silent: this finds out both.
+// Wraps EventSource, which reports neither why a stream failed nor that the host has stopped responding.
 import type { History, Overview } from "../api";
 
 export interface Listener {
   overview(overview: Overview): void;
   history(history: History): void;
-  /** The stream has ended. `refused`: the node is there, and gives this page none. */
-  ended(refused: boolean): void;
+  /** Called when the stream closes. `rejected` means that the node responded with an error. */
+  closed(rejected: boolean): void;
 }
 
-const SILENCE_MS = 5000;
+const IDLE_TIMEOUT_MS = 5000;
 
-/** Opens the stream. Returns what closes it; then nothing more is told. */
+/** Opens the stream and returns a function that closes it without notifying the listener. */
 export function open(listener: Listener): () => void {
   const source = new EventSource("/v1/cluster/events");
-  let silence = 0;
+  let idleTimer = 0;
   const close = () => {
-    clearTimeout(silence);
+    clearTimeout(idleTimer);
     source.close();
   };
-  const end = (refused: boolean) => {
+  const fail = (rejected: boolean) => {
     close();
-    listener.ended(refused);
+    listener.closed(rejected);
   };
-  const wait = () => {
-    clearTimeout(silence);
-    silence = setTimeout(end, SILENCE_MS, false);
+  const resetTimer = () => {
+    clearTimeout(idleTimer);
+    idleTimer = setTimeout(fail, IDLE_TIMEOUT_MS, false);
   };
-  const on = <T>(name: string, tell: (document: T) => void) =>
+  const on = <T>(name: string, notify: (document: T) => void) =>
     source.addEventListener(name, (event: MessageEvent<string>) => {
-      wait();
-      tell(JSON.parse(event.data));
+      resetTimer();
+      notify(JSON.parse(event.data));
     });
   on<Overview>("overview", (overview) => listener.overview(overview));
   on<History>("history", (history) => listener.history(history));
-  // After an answer that is no stream the browser gives up; after a lost connection it would try again.
-  source.onerror = () => end(source.readyState === EventSource.CLOSED);
-  wait();
+  // The state is CLOSED after an error response, and CONNECTING after a lost connection.
+  source.onerror = () => fail(source.readyState === EventSource.CLOSED);
+  resetTimer();
   return close;
 }

@@ -1,6 +1,6 @@
-// What is wrong, or worth doing, with the commands for it.
+// Lists problems and notices with the commands that resolve them.
 import type { Reason } from "../api";
-import { manualAt, pageAt } from "../ui/address";
+import { httpUrl, manualUrl } from "../ui/address";
 import { Command } from "../ui/command";
 
 export function Findings({ findings }: { findings: Reason[] }) {
@@ -15,14 +15,14 @@ export function Findings({ findings }: { findings: Reason[] }) {
 }
 
 function Finding({ finding: { code, headline, means, message, runbook, steps } }: { finding: Reason }) {
-  const page = manualAt(runbook);
+  const page = manualUrl(runbook);
   return (
     <li>
       <div>
         <h2>{headline || message}</h2>
         {means && <p>{means}</p>}
         <p class="more">
-          {page && <a href={page}>What to do about it</a>} {code && <code>{code}</code>}
+          {page && <a href={page}>Open the runbook</a>} {code && <code>{code}</code>}
         </p>
       </div>
       <ol class="steps">
@@ -38,6 +38,6 @@ function Finding({ finding: { code, headline, means, message, runbook, steps } }
 }
 
 function Link({ to }: { to: string }) {
-  const page = pageAt(to);
+  const page = httpUrl(to);
   return page ? <a href={page}>{to}</a> : <code>{to}</code>;
 }

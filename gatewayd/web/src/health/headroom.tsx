@@ -1,4 +1,4 @@
-// How much more the cluster can bear: nodes that may fail, load, room on disk.
+// The cluster's headroom: failure tolerance, load and disk space.
 import type { LoadCurve, Overview } from "../api";
 import { Icon } from "../ui/icon";
 import { LoadChart } from "./load-chart";
@@ -6,20 +6,20 @@ import { LoadChart } from "./load-chart";
 interface Props {
   overview: Overview;
   day: LoadCurve | null;
-  isOld: boolean;
+  isStale: boolean;
 }
 
-export function Reserves({ overview: { spare, load, disk }, day, isOld }: Props) {
+export function Headroom({ overview: { spare, load, disk }, day, isStale }: Props) {
   return (
-    <div class={`reserves ${isOld ? "stale" : ""}`}>
+    <div class={`headroom ${isStale ? "stale" : ""}`}>
       {spare && (
         <div>
-          <h2>Can still lose</h2>
+          <h2>Failure tolerance</h2>
           <div class="big">{spare.headline}</div>
           <div class="marks" role="img" aria-label={`Nodes: ${spare.marks.join(", ")}`}>
-            {spare.marks.map((mark, at) => (
-              // biome-ignore lint/suspicious/noArrayIndexKey: marks have no names.
-              <Icon key={at} of={mark} />
+            {spare.marks.map((mark, index) => (
+              // biome-ignore lint/suspicious/noArrayIndexKey: marks have no identity other than their position.
+              <Icon key={index} of={mark} />
             ))}
           </div>
           <p>{spare.text}</p>
@@ -27,14 +27,14 @@ export function Reserves({ overview: { spare, load, disk }, day, isOld }: Props)
       )}
       {load && (
         <div class="load">
-          <h2>Load, of what the busiest part can take</h2>
+          <h2>Load (utilisation of the busiest resource)</h2>
           <LoadChart share={load.share} day={day} />
           <p>{load.text}</p>
         </div>
       )}
       {disk && (
         <div>
-          <h2>Room on disk</h2>
+          <h2>Disk space</h2>
           <div class="big">{disk.headline || "unknown"}</div>
           <p>{disk.text}</p>
         </div>

@@ -1,4 +1,4 @@
-// The load of a day as a water level below 100 %, with its high water mark.
+// Charts the load of the last 24 hours and marks its peak.
 import type { LoadCurve } from "../api";
 import { minute, percent } from "../format";
 
@@ -12,7 +12,7 @@ const HOUR_MS = 3_600_000;
 const y = (share: number) => FLOOR - Math.min(1, share) * (FLOOR - TOP);
 
 interface Props {
-  /** The load now; null when not known. */
+  /** The current load, or null if it is unknown. */
   share: number | null;
   day: LoadCurve | null;
 }
@@ -21,12 +21,12 @@ export function LoadChart({ share, day }: Props) {
   const shares = day?.shares ?? [];
   const last = Math.max(1, shares.length - 1);
   const x = (at: number) => (at / last) * RIGHT;
-  const known = shares.some((value) => value >= 0);
-  if (!known && share === null) return <div class="big">unknown</div>;
-  const high = Math.max(...shares, share ?? 0);
-  const peak = shares.indexOf(high);
-  const highText = `high water ${percent(high)}`;
-  const label = `Load over the last 24 hours: now ${share === null ? "unknown" : percent(share)}, at most ${percent(high)}`;
+  // A line needs two points. Until a new cluster has them, show the current value instead of an empty chart.
+  if (shares.filter((value) => value >= 0).length < 2) return <div class="big">{share === null ? "unknown" : percent(share)}</div>;
+  const peak = Math.max(...shares, share ?? 0);
+  const peakIndex = shares.indexOf(peak);
+  const peakLabel = `peak ${percent(peak)}`;
+  const label = `Load over the last 24 hours: now ${share === null ? "unknown" : percent(share)}, peak ${percent(peak)}`;
   return (
     <svg viewBox={`0 0 ${WIDTH} ${HEIGHT}`} role="img" aria-label={label}>
       <path d={`M0 ${TOP}H${RIGHT}`} class="full" />
@@ -38,21 +38,21 @@ export function LoadChart({ share, day }: Props) {
         const d = `M${line.join("L")}`;
         return (
           <g key={from}>
-            <path d={`${d}V${FLOOR}H${x(from)}z`} class="water" />
+            <path d={`${d}V${FLOOR}H${x(from)}z`} class="area" />
             <path d={d} class="writes" />
           </g>
         );
       })}
-      {known && peak >= 0 && (
+      {peakIndex >= 0 && (
         <>
-          <path d={`M0 ${y(high)}H${RIGHT}`} class="mark" />
+          <path d={`M0 ${y(peak)}H${RIGHT}`} class="mark" />
           <text
-            x={Math.max(56, Math.min(RIGHT - 56, x(peak)))}
-            y={high > 0.85 ? y(high) + 14 : y(high) - 5}
+            x={Math.max(56, Math.min(RIGHT - 56, x(peakIndex)))}
+            y={peak > 0.85 ? y(peak) + 14 : y(peak) - 5}
             text-anchor="middle"
             class="strong"
           >
-            {highText}
+            {peakLabel}
           </text>
         </>
       )}
@@ -65,7 +65,6 @@ export function LoadChart({ share, day }: Props) {
         </>
       )}
       {day &&
-        known &&
         hours(day).map(([at, text]) => (
           <text key={text} x={x(at)} y={HEIGHT - 3} text-anchor="middle">
             {text}
@@ -75,7 +74,7 @@ export function LoadChart({ share, day }: Props) {
   );
 }
 
-// First and last place of each stretch that is known.
+// Returns the first and last index of each run of known values.
 function runs(shares: number[]): [number, number][] {
   const found: [number, number][] = [];
   shares.forEach((share, at) => {
@@ -87,11 +86,12 @@ function runs(shares: number[]): [number, number][] {
   return found;
 }
 
-// Each sixth hour that has room for its text.
+// Returns a tick for every sixth hour, except where the label would be clipped.
 function hours({ from_unix_ms: from, step_ms: step, shares }: LoadCurve): [number, string][] {
-  const each = 6 * HOUR_MS;
+  const interval = 6 * HOUR_MS;
   const until = from + step * (shares.length - 1);
   const found: [number, string][] = [];
-  for (let at = Math.ceil((from + HOUR_MS) / each) * each; at <= until - HOUR_MS; at += each) found.push([(at - from) / step, minute(at)]);
+  for (let at = Math.ceil((from + HOUR_MS) / interval) * interval; at <= until - HOUR_MS; at += interval)
+    found.push([(at - from) / step, minute(at)]);
   return found;
 }

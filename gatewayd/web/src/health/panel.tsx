@@ -1,43 +1,43 @@
-// What comes first: whether reads and writes work, what to do, and how much more the cluster can bear.
+// The health summary: availability, findings and headroom.
 import type { Overview } from "../api";
-import type { Seen } from "../feed/feed";
-import { clock, lasted, moment, percent } from "../format";
+import type { FeedState } from "../feed/feed";
+import { clock, formatDuration, formatTimestamp, percent } from "../format";
 import { Icon } from "../ui/icon";
 import { Findings } from "./findings";
-import { Reserves } from "./headroom";
-import type { Says } from "./status";
+import { Headroom } from "./headroom";
+import type { HealthStatus } from "./status";
 
 interface Props {
-  says: Says;
-  seen: Seen;
+  status: HealthStatus;
+  feedState: FeedState;
 }
 
-export function Head({ says, seen }: Props) {
-  const { overview, history, silentFor } = seen;
-  const tint = says.level === "warn" || says.level === "bad" ? says.level : "";
-  const now = (overview?.at_unix_ms ?? 0) + silentFor;
-  const isOld = silentFor > 0;
+export function HealthPanel({ status, feedState }: Props) {
+  const { overview, history, staleMs } = feedState;
+  const tint = status.level === "warn" || status.level === "bad" ? status.level : "";
+  const now = (overview?.at_unix_ms ?? 0) + staleMs;
+  const isStale = staleMs > 0;
   return (
-    <section class={`head ${tint}`} aria-label="State of the cluster">
+    <section class={`health ${tint}`} aria-label="Cluster health">
       <div class="top">
         <div class="verdict">
-          <Icon of={says.level} />
+          <Icon of={status.level} />
           <div>
-            <h1>{says.headline}</h1>
-            <p>{says.summary}</p>
-            {says.since !== null && (
+            <h1>{status.headline}</h1>
+            <p>{status.summary}</p>
+            {status.since !== null && (
               <p class="since">
-                Since {moment(says.since, now)}
-                {now - says.since >= 1000 && `, for ${lasted(now - says.since)}`}
+                Since {formatTimestamp(status.since, now)}
+                {now - status.since >= 1000 && `, for ${formatDuration(now - status.since)}`}
               </p>
             )}
           </div>
         </div>
-        {overview?.has_details && <Reserves overview={overview} day={history?.day ?? null} isOld={isOld} />}
+        {overview?.has_details && <Headroom overview={overview} day={history?.day ?? null} isStale={isStale} />}
       </div>
-      <Findings findings={says.findings} />
-      {overview && !isOld && <Jobs overview={overview} />}
-      {overview && !isOld && <Findings findings={overview.notices} />}
+      <Findings findings={status.findings} />
+      {overview && !isStale && <Jobs overview={overview} />}
+      {overview && !isStale && <Findings findings={overview.notices} />}
     </section>
   );
 }
@@ -45,7 +45,7 @@ export function Head({ says, seen }: Props) {
 function Jobs({ overview: { jobs } }: { overview: Overview }) {
   if (jobs.length === 0) return null;
   return (
-    <ul class="findings jobs" aria-label="Under way">
+    <ul class="findings jobs" aria-label="In progress">
       {jobs.map((job) => (
         <li key={job.headline}>
           <h2>{job.headline}</h2>
@@ -58,15 +58,15 @@ function Jobs({ overview: { jobs } }: { overview: Overview }) {
   );
 }
 
-/** Who tells what the page shows, and how old it is. */
-export function Live({ seen: { overview, silentFor, every } }: { seen: Seen }) {
+/** Shows which node provides the data and how fresh it is. */
+export function Freshness({ feedState: { overview, staleMs, interval } }: { feedState: FeedState }) {
   if (!overview) return null;
-  const age = silentFor > 0 ? `${lasted(silentFor)} old` : every > 1 ? `every ${every} s` : "live";
+  const age = staleMs > 0 ? `${formatDuration(staleMs)} old` : interval > 1 ? `every ${interval} s` : "live";
   return (
-    <span class={`live ${silentFor > 0 ? "old" : ""}`} title={`As of ${clock(overview.at_unix_ms)} UTC`}>
+    <span class={`live ${staleMs > 0 ? "old" : ""}`} title={`As of ${clock(overview.at_unix_ms)} UTC`}>
       <i aria-hidden="true" />
       <span>
-        seen by <b>{overview.observed_by}</b>, {age}
+        reported by <b>{overview.observed_by}</b>, {age}
       </span>
     </span>
   );

@@ -1,17 +1,17 @@
-// A group's chain: how far each copy has come, and what became of one that was wrong.
+// Shows a group's TamperLock chain: each replica's progress, and any quarantine or rebuild.
 import type { Chain, ChainCopy } from "../api";
-import { moment } from "../format";
+import { formatTimestamp } from "../format";
 import { Icon } from "../ui/icon";
 import { Scroll } from "../ui/scroll";
 
-// The sign of each agreement, and its word.
-const SAYS = new Map([
-  ["equal", ["ok", "the same"]],
-  ["behind", ["ok", "the same, but behind"]],
-  ["differs", ["bad", "differs"]],
-  ["quarantined", ["warn", "in quarantine"]],
+// The icon and label of each agreement state.
+const AGREEMENTS = new Map([
+  ["equal", ["ok", "consistent"]],
+  ["behind", ["ok", "consistent, lagging"]],
+  ["differs", ["bad", "diverged"]],
+  ["quarantined", ["warn", "quarantined"]],
 ]);
-const UNKNOWN = ["unknown", "not compared lately"];
+const UNKNOWN = ["unknown", "not compared recently"];
 
 interface Props {
   chain: Chain;
@@ -20,11 +20,12 @@ interface Props {
   now: number;
 }
 
-/** Whether a chain has more to tell than that all is well. */
-export const tells = (chain: Chain) => chain.mismatch !== null || chain.nodes.some((copy) => copy.quarantine || copy.last_rebuild);
+/** Returns whether a chain has a mismatch, a quarantined replica or a past rebuild. */
+export const hasIncident = (chain: Chain) =>
+  chain.mismatch !== null || chain.nodes.some((replica) => replica.quarantine || replica.last_rebuild);
 
-export function ChainCopies({ chain, names, now }: Props) {
-  const title = chain.kind === "meta" ? "Copies of the meta group" : `Copies of partition ${chain.group}`;
+export function ChainReplicas({ chain, names, now }: Props) {
+  const title = chain.kind === "meta" ? "Replicas of the meta group" : `Replicas of partition ${chain.group}`;
   return (
     <div class="chain">
       <Scroll label={title}>
@@ -39,42 +40,42 @@ export function ChainCopies({ chain, names, now }: Props) {
             </tr>
           </thead>
           <tbody>
-            {chain.nodes.map((copy) => (
-              <Row key={copy.node} copy={copy} name={names.get(copy.node) ?? copy.node} now={now} />
+            {chain.nodes.map((replica) => (
+              <Row key={replica.node} replica={replica} name={names.get(replica.node) ?? replica.node} now={now} />
             ))}
           </tbody>
         </table>
       </Scroll>
-      <p class="soft">{sealed(chain, now)}</p>
+      <p class="soft">{describeSeal(chain, now)}</p>
     </div>
   );
 }
 
-function Row({ copy, name, now }: { copy: ChainCopy; name: string; now: number }) {
-  const [sign = "", word] = SAYS.get(copy.agreement) ?? UNKNOWN;
-  const story = storyOf(copy, now);
+function Row({ replica, name, now }: { replica: ChainCopy; name: string; now: number }) {
+  const [icon = "", label] = AGREEMENTS.get(replica.agreement) ?? UNKNOWN;
+  const incident = describeIncident(replica, now);
   return (
     <tr>
       <th scope="row">{name}</th>
       <td>
         <span class="state">
-          <Icon of={sign} />
-          {word}
+          <Icon of={icon} />
+          {label}
         </span>
-        {story && <small>{story}</small>}
+        {incident && <small>{incident}</small>}
       </td>
-      <td class="num">{copy.size > 0 ? copy.size.toLocaleString("en") : <span class="soft">unknown</span>}</td>
+      <td class="num">{replica.size > 0 ? replica.size.toLocaleString("en") : <span class="soft">unknown</span>}</td>
     </tr>
   );
 }
 
-function storyOf({ quarantine, last_rebuild: rebuilt }: ChainCopy, now: number): string {
-  if (quarantine) return `Since ${moment(quarantine.since_unix_ms, now)}: ${quarantine.cause_text}; ${quarantine.healing_text}.`;
-  return rebuilt ? `Rebuilt ${moment(rebuilt.at_unix_ms, now)}: ${rebuilt.cause_text}.` : "";
+function describeIncident({ quarantine, last_rebuild: rebuilt }: ChainCopy, now: number): string {
+  if (quarantine) return `Since ${formatTimestamp(quarantine.since_unix_ms, now)}: ${quarantine.cause_text}; ${quarantine.healing_text}.`;
+  return rebuilt ? `Rebuilt ${formatTimestamp(rebuilt.at_unix_ms, now)}: ${rebuilt.cause_text}.` : "";
 }
 
-function sealed({ seal, nodes }: Chain, now: number): string {
-  if (!seal) return "No seal of all data yet.";
-  const goesOn = nodes.some((copy) => copy.is_sealing) ? " Nodes still compute it." : "";
-  return `Last seal of all data: ${moment(seal.at_unix_ms, now)}, equal on ${seal.agreeing} of ${nodes.length}.${goesOn}`;
+function describeSeal({ seal, nodes }: Chain, now: number): string {
+  if (!seal) return "The data has not been sealed yet.";
+  const progress = nodes.some((replica) => replica.is_sealing) ? " Some nodes are still computing it." : "";
+  return `Last seal: ${formatTimestamp(seal.at_unix_ms, now)}, matching on ${seal.agreeing} of ${nodes.length} replicas.${progress}`;
 }

@@ -1,45 +1,45 @@
-// Protections that a cluster may have.
+// The integrity panel: the status of TamperLock and BFT mode.
 import type { ComponentChildren } from "preact";
 import type { Feature, Overview } from "../api";
 import { Icon } from "../ui/icon";
-import { Sheet } from "../ui/panel";
-import { ChainCopies, tells } from "./chain";
+import { Panel } from "../ui/panel";
+import { ChainReplicas, hasIncident } from "./chain";
 
-export function Trust({ overview, names }: { overview: Overview; names: Map<string, string> }) {
+export function IntegrityPanel({ overview, names }: { overview: Overview; names: Map<string, string> }) {
   const { tamperlock, bft, chains } = overview;
   if (!tamperlock && !bft) return null;
-  // The first partition stands for all groups in which nothing has happened. A node of an earlier release tells of no chains.
+  // The first partition represents all groups without incidents. Nodes of earlier releases report no chains.
   const first = chains?.find((chain) => chain.kind === "data");
-  const shown = chains?.filter((chain) => chain === first || tells(chain));
+  const shown = chains?.filter((chain) => chain === first || hasIncident(chain));
   return (
-    <Sheet id="trust" title="Trust">
+    <Panel id="integrity" title="Integrity">
       {tamperlock && (
-        <State title="TamperLock" about="is every copy the same?" feature={tamperlock}>
+        <FeatureStatus title="TamperLock" subtitle="chain consistency across replicas" feature={tamperlock}>
           {shown?.map((chain) => (
-            <ChainCopies key={chain.group} chain={chain} names={names} now={overview.at_unix_ms} />
+            <ChainReplicas key={chain.group} chain={chain} names={names} now={overview.at_unix_ms} />
           ))}
-        </State>
+        </FeatureStatus>
       )}
-      {bft && <State title="Protection against hostile nodes" about="BFT" feature={bft} />}
-    </Sheet>
+      {bft && <FeatureStatus title="Byzantine fault tolerance" subtitle="BFT" feature={bft} />}
+    </Panel>
   );
 }
 
 interface Props {
   title: string;
-  about: string;
+  subtitle: string;
   feature: Feature;
   children?: ComponentChildren;
 }
 
-function State({ title, about, feature: { state, text }, children }: Props) {
+function FeatureStatus({ title, subtitle, feature: { state, text }, children }: Props) {
   return (
     <div class="feature">
       <h3>
-        {title} <small>{about}</small>
+        {title} <small>{subtitle}</small>
       </h3>
       <p class="state">
-        <Icon of={state} says={state} />
+        <Icon of={state} label={state} />
         <span>{text}</span>
       </p>
       {children}

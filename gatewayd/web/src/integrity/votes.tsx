@@ -1,29 +1,29 @@
-// BFT mode: who votes, who has missed votes, and what is known against whom.
+// Shows each validator's state and missed votes in BFT mode.
 import type { BftStatus, Validator } from "../api";
 import { Icon } from "../ui/icon";
+import { Panel } from "../ui/panel";
 import { Scroll } from "../ui/scroll";
-import { Sheet } from "../ui/panel";
 
-const SIGNS = new Map([
+const ICONS = new Map([
   ["voting", "ok"],
   ["silent", "down"],
   ["abstains", "warn"],
   ["faulty", "bad"],
   ["lied", "bad"],
 ]);
-// The heights that a node remembers.
+// The number of recent heights for which a node retains votes.
 const HEIGHTS = 100;
 
 const number = (value: number) => value.toLocaleString("en");
 
 export function Votes({ votes, names }: { votes: BftStatus; names: Map<string, string> }) {
   const name = (node: string) => names.get(node) ?? node;
-  const now = votes.round === null ? "Nothing is to be decided now." : `Now in round ${votes.round}.`;
+  const now = votes.round === null ? "No block is pending." : `Now in round ${votes.round}.`;
   return (
-    <Sheet id="votes" title="Votes">
-      <p class="answer">
+    <Panel id="votes" title="BFT consensus votes">
+      <p class="summary">
         Block {number(votes.height)} was decided in round {votes.block_round}. {now}
-        {votes.proposer && ` It is the turn of ${name(votes.proposer)}.`}
+        {votes.proposer && ` The proposer is ${name(votes.proposer)}.`}
       </p>
       <div class="chain">
         <Scroll label="Validators">
@@ -32,7 +32,7 @@ export function Votes({ votes, names }: { votes: BftStatus; names: Map<string, s
               <tr>
                 <th scope="col">Validator</th>
                 <th scope="col">State</th>
-                <th scope="col">Last blocks</th>
+                <th scope="col">Recent blocks</th>
                 <th scope="col" class="num">
                   Missed
                 </th>
@@ -46,15 +46,15 @@ export function Votes({ votes, names }: { votes: BftStatus; names: Map<string, s
           </table>
         </Scroll>
         <p class="soft">
-          As {name(votes.observed_by)} has seen it: {number(votes.blocks)} blocks, {number(votes.rounds_failed)} failed rounds.
+          Observed approvers {name(votes.observed_by)}: {number(votes.blocks)} blocks, {number(votes.rounds_failed)} failed rounds.
         </p>
-        {votes.pending.map(({ text, approved_by: by }) => (
+        {votes.pending.map(({ text, approved_by: approvers }) => (
           <p key={text}>
-            Waits for approvals, {by.length} of {votes.quorum}: {text}.
+            Awaiting approval ({approvers.length} of {votes.quorum}): {text}.
           </p>
         ))}
       </div>
-    </Sheet>
+    </Panel>
   );
 }
 
@@ -65,10 +65,10 @@ function Row({ validator, name }: { validator: Validator; name: string }) {
       <th scope="row">{name}</th>
       <td title={step}>
         <span class="state">
-          <Icon of={SIGNS.get(validator.state) ?? "unknown"} />
+          <Icon of={ICONS.get(validator.state) ?? "unknown"} />
           {validator.state_text}
         </span>
-        {validator.is_passed_over && <small>Passed over as proposer.</small>}
+        {validator.is_passed_over && <small>Skipped as proposer.</small>}
       </td>
       <td>
         <Heights voted={validator.last_heights} />
@@ -78,7 +78,7 @@ function Row({ validator, name }: { validator: Validator; name: string }) {
   );
 }
 
-// The newest block is on the right. A missed vote is a stub, so that colour only repeats it.
+// The newest block is on the right. A missed vote has a shorter bar, so that colour is not the only cue.
 function Heights({ voted }: { voted: boolean[] }) {
   const bars = (wanted: boolean, top: number) =>
     voted.map((has, age) => (has === wanted ? `M${HEIGHTS - age} ${top}h-1V14h1z` : "")).join("");

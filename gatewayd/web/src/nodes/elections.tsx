@@ -1,10 +1,10 @@
-// When leadership changed, and why.
+// The leader election history.
 import type { LeaderChange } from "../api";
-import { moment, took } from "../format";
+import { formatLatency, formatTimestamp } from "../format";
+import { Panel } from "../ui/panel";
 import { Scroll } from "../ui/scroll";
-import { Sheet } from "../ui/panel";
 
-const MOST = 8;
+const MAX_ROWS = 8;
 
 interface Props {
   changes: LeaderChange[];
@@ -15,45 +15,47 @@ interface Props {
   hasGroups: boolean;
 }
 
-export function LeaderChanges({ changes, names, now, hasGroups }: Props) {
+export function Elections({ changes, names, now, hasGroups }: Props) {
   return (
-    <Sheet id="leaders" title="Changes of leader">
+    <Panel id="leaders" title="Leader elections">
       {changes.length === 0 ? (
-        <p>None that this node knows of.</p>
+        <p>This node has no record of an election.</p>
       ) : (
-        <Scroll label="Changes of leader">
+        <Scroll label="Leader elections">
           <table>
             <thead>
               <tr>
-                <th scope="col">When</th>
+                <th scope="col">Time</th>
                 {hasGroups && (
                   <th scope="col" class="num">
                     Partition
                   </th>
                 )}
-                <th scope="col">From, to</th>
-                <th scope="col">Why</th>
+                <th scope="col">Leader</th>
+                <th scope="col">Reason</th>
                 <th scope="col" class="num">
-                  Writes waited
+                  Write pause
                 </th>
               </tr>
             </thead>
             <tbody>
-              {changes.slice(0, MOST).map((change) => (
+              {changes.slice(0, MAX_ROWS).map((change) => (
                 <tr key={`${change.at_unix_ms} ${change.group}`}>
-                  <td>{moment(change.at_unix_ms, now)}</td>
+                  <td>{formatTimestamp(change.at_unix_ms, now)}</td>
                   {hasGroups && <td class="num">{change.group}</td>}
-                  <td class="whole">
-                    {names.get(change.from) ?? (change.from || "?")} → {names.get(change.to) ?? (change.to || "nobody")}
+                  <td class="nowrap">
+                    {names.get(change.from) ?? (change.from || "?")} → {names.get(change.to) ?? (change.to || "none")}
                   </td>
                   <td>{change.reason}</td>
-                  <td class="num">{change.pause_ms === null ? <span class="soft">unknown</span> : took(change.pause_ms * 1000)}</td>
+                  <td class="num">
+                    {change.pause_ms === null ? <span class="soft">unknown</span> : formatLatency(change.pause_ms * 1000)}
+                  </td>
                 </tr>
               ))}
             </tbody>
           </table>
         </Scroll>
       )}
-    </Sheet>
+    </Panel>
   );
 }

@@ -1,29 +1,29 @@
-// One row for each node; what differs is marked.
+// The node table, with outliers highlighted.
 import { useState } from "preact/hooks";
 import type { NodeOverview } from "../api";
+import { Panel } from "../ui/panel";
 import { Scroll } from "../ui/scroll";
-import { Sheet } from "../ui/panel";
 import { Row } from "./row";
 
-const HEADINGS = ["Behind by", "Requests a second", "99 % of writes", "99 % of disk writes", "Free on disk"];
+const HEADINGS = ["Replication lag", "Throughput (req/s)", "Write p99", "Disk write p99", "Free space"];
 const DAEMONS = ["gatewayd", "consensusd", "storaged"];
-// More than that are read only if they have something to tell.
-const MOST = 10;
+// In a larger cluster, only the nodes that need attention are listed at first.
+const MAX_ROWS = 10;
 
 export function Nodes({ nodes, now }: { nodes: NodeOverview[]; now: number }) {
-  const [all, setAll] = useState(false);
-  const shown = all || nodes.length <= MOST ? nodes : nodes.filter(tells);
+  const [showAll, setShowAll] = useState(false);
+  const shown = showAll || nodes.length <= MAX_ROWS ? nodes : nodes.filter(needsAttention);
   const rest = nodes.length - shown.length;
-  // With many partitions nearly every node leads some.
+  // With many partitions nearly every node is a leader, so only a sole leader is marked.
   const leaders = nodes.filter((node) => node.leads);
   return (
-    <Sheet id="nodes" title="Nodes" about={versions(nodes)}>
+    <Panel id="nodes" title="Nodes" subtitle={versions(nodes)}>
       <Scroll label="Nodes">
         <table class="nodes">
           <thead>
             <tr>
               <th scope="col">Node</th>
-              <th scope="col">State</th>
+              <th scope="col">Health</th>
               {HEADINGS.map((heading) => (
                 <th key={heading} scope="col" class="num">
                   {heading}
@@ -31,11 +31,11 @@ export function Nodes({ nodes, now }: { nodes: NodeOverview[]; now: number }) {
               ))}
               {DAEMONS.map((daemon) => (
                 <th key={daemon} scope="col">
-                  {daemon} up
+                  {daemon} uptime
                 </th>
               ))}
               <th scope="col" class="num">
-                Fullest ring
+                IPC ring usage
               </th>
             </tr>
           </thead>
@@ -47,22 +47,22 @@ export function Nodes({ nodes, now }: { nodes: NodeOverview[]; now: number }) {
         </table>
       </Scroll>
       {rest > 0 && (
-        <button type="button" class="plain" onClick={() => setAll(true)}>
-          Show the other {rest} nodes, all ok
+        <button type="button" class="plain" onClick={() => setShowAll(true)}>
+          Show the other {rest} nodes, showAll healthy
         </button>
       )}
-    </Sheet>
+    </Panel>
   );
 }
 
-const tells = (node: NodeOverview) =>
+const needsAttention = (node: NodeOverview) =>
   node.state !== "ok" || node.stands_out.length > 0 || node.daemons.some((daemon) => daemon.state !== "running");
 
 function versions(nodes: NodeOverview[]): string {
-  const by = new Map<string, string[]>();
-  for (const { name, version } of nodes) if (version) by.set(version, [...(by.get(version) ?? []), name]);
-  const most = [...by].toSorted(([, one], [, other]) => other.length - one.length);
-  if (most.length === 0) return "";
-  if (most.length === 1) return `${nodes.length > 1 ? "All run" : "It runs"} version ${most[0]?.[0]}.`;
-  return `${most.map(([version, names], at) => `${at > 0 && names.length < 4 ? names.join(", ") : names.length} ${names.length === 1 ? "runs" : "run"} version ${version}`).join(", ")}.`;
+  const byVersion = new Map<string, string[]>();
+  for (const { name, version } of nodes) if (version) byVersion.set(version, [...(byVersion.get(version) ?? []), name]);
+  const ranked = [...byVersion].toSorted(([, one], [, other]) => other.length - one.length);
+  if (ranked.length === 0) return "";
+  if (ranked.length === 1) return `${nodes.length > 1 ? "All nodes run" : "The node runs"} version ${ranked[0]?.[0]}.`;
+  return `${ranked.map(([version, names], index) => `${index > 0 && names.length < 4 ? names.join(", ") : names.length} ${names.length === 1 ? "runs" : "run"} version ${version}`).join(", ")}.`;
 }

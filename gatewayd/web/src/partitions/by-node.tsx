@@ -1,4 +1,4 @@
-// How many copies each node has, and how many of them it leads.
+// Charts the number of replicas and leaders on each node.
 import type { Partition } from "../api";
 import { tinyNames } from "../names";
 import { useWidth } from "../ui/width";
@@ -9,17 +9,17 @@ const BOTTOM = HEIGHT + 18;
 
 export function ByNode({ items, nodes }: { items: Partition[]; nodes: string[] }) {
   const [box, width] = useWidth();
-  const copies = new Map<string, number>();
-  const leads = new Map<string, number>();
+  const replicas = new Map<string, number>();
+  const leaders = new Map<string, number>();
   for (const { leader, copies: held } of items) {
-    if (leader !== null) leads.set(leader, (leads.get(leader) ?? 0) + 1);
-    for (const { node, state } of held) if (state !== "joining") copies.set(node, (copies.get(node) ?? 0) + 1);
+    if (leader !== null) leaders.set(leader, (leaders.get(leader) ?? 0) + 1);
+    for (const { node, state } of held) if (state !== "joining") replicas.set(node, (replicas.get(node) ?? 0) + 1);
   }
-  const most = Math.max(1, ...copies.values());
-  const each = (width - LEFT) / nodes.length;
-  const high = (count: number) => (count / most) * HEIGHT;
-  const names = tinyNames(nodes, Math.max(3, Math.floor(each / 7)));
-  const label = `Partitions by node. ${nodes.map((name) => `${name}: ${copies.get(name) ?? 0}, leads ${leads.get(name) ?? 0}`).join("; ")}`;
+  const max = Math.max(1, ...replicas.values());
+  const barWidth = (width - LEFT) / nodes.length;
+  const barHeight = (count: number) => (count / max) * HEIGHT;
+  const names = tinyNames(nodes, Math.max(3, Math.floor(barWidth / 7)));
+  const label = `Partitions by node. ${nodes.map((name) => `${name}: ${replicas.get(name) ?? 0}, leads ${leaders.get(name) ?? 0}`).join("; ")}`;
   return (
     <div ref={box} class="by-node">
       {width > 0 && (
@@ -28,26 +28,26 @@ export function ByNode({ items, nodes }: { items: Partition[]; nodes: string[] }
             By node
           </text>
           <text x="0" y="32">
-            copies, and of
+            replicas and
           </text>
           <text x="0" y="46">
-            these led
+            leaders
           </text>
-          {nodes.map((name, at) => {
-            const [x, held, led] = [LEFT + at * each, copies.get(name) ?? 0, leads.get(name) ?? 0];
-            const hasRoom = each > 22 || at % 5 === 0;
+          {nodes.map((name, index) => {
+            const [x, held, led] = [LEFT + index * barWidth, replicas.get(name) ?? 0, leaders.get(name) ?? 0];
+            const showLabel = barWidth > 22 || index % 5 === 0;
             return (
               <g key={name}>
-                <title>{`${name}: ${held} copies, leads ${led}`}</title>
-                <rect x={x} y={BOTTOM - high(held)} width={each - 4} height={high(held)} class="holds" />
-                <rect x={x} y={BOTTOM - high(led)} width={each - 4} height={high(led)} class="leads" />
-                {each > 30 && held > 0 && (
-                  <text x={x + each / 2 - 2} y={BOTTOM - 5 - high(held)} text-anchor="middle">
+                <title>{`${name}: ${held} replicas, leads ${led}`}</title>
+                <rect x={x} y={BOTTOM - barHeight(held)} width={barWidth - 4} height={barHeight(held)} class="follower" />
+                <rect x={x} y={BOTTOM - barHeight(led)} width={barWidth - 4} height={barHeight(led)} class="leads" />
+                {barWidth > 30 && held > 0 && (
+                  <text x={x + barWidth / 2 - 2} y={BOTTOM - 5 - barHeight(held)} text-anchor="middle">
                     {held}
                   </text>
                 )}
-                {hasRoom && (
-                  <text x={x + each / 2 - 2} y={BOTTOM + 16} text-anchor="middle">
+                {showLabel && (
+                  <text x={x + barWidth / 2 - 2} y={BOTTOM + 16} text-anchor="middle">
                     {names.get(name)}
                   </text>
                 )}

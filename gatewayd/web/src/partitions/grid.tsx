@@ -1,60 +1,62 @@
-// Many partitions: a cell each, in the order of their keys.
+// Draws many partitions as a grid with one cell each, in key order.
 import { useMemo, useState } from "preact/hooks";
 import type { Partition } from "../api";
 import { bytes, count, percent } from "../format";
-import { Explore } from "../ui/chart-cursor";
+import { ChartCursor } from "../ui/chart-cursor";
 import { useWidth } from "../ui/width";
-import { keys } from "./rows";
+import { keyRange } from "./rows";
 
 const LEVELS = [0.16, 0.32, 0.5, 0.72, 1];
 
-const lacks = (item: Partition) => item.copies.some((copy) => copy.state === "down" || copy.state === "joining");
+const isUnderReplicated = (item: Partition) => item.copies.some((replica) => replica.state === "down" || replica.state === "joining");
 
 export function Grid({ items }: { items: Partition[] }) {
   const [box, width] = useWidth();
-  const [at, choose] = useState<number | null>(null);
+  const [at, select] = useState<number | null>(null);
   const cell = width > 700 ? 13 : 11;
-  const across = Math.max(1, Math.floor(width / cell));
-  const busiest = items.reduce((most, item, place) => ((item.writes_per_s ?? 0) > (items[most]?.writes_per_s ?? 0) ? place : most), 0);
+  const perRow = Math.max(1, Math.floor(width / cell));
+  const busiest = items.reduce((max, item, index) => ((item.writes_per_s ?? 0) > (items[max]?.writes_per_s ?? 0) ? index : max), 0);
   const all = items.reduce((sum, item) => sum + (item.writes_per_s ?? 0), 0);
   const top = items[busiest];
-  const chosen = items[at ?? busiest];
-  // Pointing at cells draws only the frame anew.
-  const cells = useMemo(() => <Cells items={items} across={across} cell={cell} />, [items, across, cell]);
+  const selected = items[at ?? busiest];
+  // Hovering redraws only the selection frame.
+  const cells = useMemo(() => <Cells items={items} perRow={perRow} cell={cell} />, [items, perRow, cell]);
   const find = (x: number, y: number) => {
-    const place = Math.floor(y / cell) * across + Math.floor(x / cell);
-    return x < across * cell && place < items.length ? place : null;
+    const index = Math.floor(y / cell) * perRow + Math.floor(x / cell);
+    return x < perRow * cell && index < items.length ? index : null;
   };
-  const frame = (place: number, look: string) => (
-    <rect x={(place % across) * cell - 2} y={Math.floor(place / across) * cell - 2} width={cell + 2} height={cell + 2} class={look} />
+  const frame = (index: number, variant: string) => (
+    <rect x={(index % perRow) * cell - 2} y={Math.floor(index / perRow) * cell - 2} width={cell + 2} height={cell + 2} class={variant} />
   );
   return (
     <>
       <div ref={box}>
         {width > 0 && (
-          <Explore
-            label="Partitions in the order of their keys"
+          <ChartCursor
+            label="Partitions in key order"
             size={items.length}
             at={at}
-            choose={choose}
-            says={chosen ? tell(chosen) : ""}
-            steps={[1, across]}
+            select={select}
+            valueText={selected ? describe(selected) : ""}
+            steps={[1, perRow]}
             find={find}
           >
-            <svg class="cells" width={width} height={Math.ceil(items.length / across) * cell + 2} aria-hidden="true">
+            <svg class="cells" width={width} height={Math.ceil(items.length / perRow) * cell + 2} aria-hidden="true">
               {cells}
               {all > 0 && frame(busiest, "busiest")}
-              {at !== null && frame(at, "chosen")}
+              {at !== null && frame(at, "selected")}
             </svg>
-          </Explore>
+          </ChartCursor>
         )}
       </div>
-      <p class="told">{at !== null && chosen ? tell(chosen) : "First key to last key. Point at a cell, or use the arrow keys."}</p>
-      <p class="key">
+      <p class="readout">
+        {at !== null && selected ? describe(selected) : "Partitions are in key order. Hover over a cell, or use the arrow keys."}
+      </p>
+      <p class="legend">
         <span class="few">few writes</span>
         <span class="leads">many writes</span>
-        {items.some(lacks) && <span class="lacks">lacks a copy</span>}
-        {items.some((item) => item.leader === null) && <span class="nobody">no leader</span>}
+        {items.some(isUnderReplicated) && <span class="under-replicated">under-replicated</span>}
+        {items.some((item) => item.leader === null) && <span class="leaderless">no leader</span>}
         {top && all > 0 && (
           <span class="busiest">
             {top.id}, the busiest: {percent((top.writes_per_s ?? 0) / all)} of all writes
@@ -65,44 +67,44 @@ export function Grid({ items }: { items: Partition[] }) {
   );
 }
 
-function tell(item: Partition): string {
-  const parts = [`${item.id}: ${keys(item)}`, item.leader === null ? "no leader" : `${item.leader} leads`];
+function describe(item: Partition): string {
+  const parts = [`${item.id}: ${keyRange(item)}`, item.leader === null ? "no leader" : `leader ${item.leader}`];
   if (item.bytes !== null) parts.push(bytes(item.bytes));
-  if (item.writes_per_s !== null) parts.push(`${count(item.writes_per_s)} writes a second`);
+  if (item.writes_per_s !== null) parts.push(`${count(item.writes_per_s)} writes/s`);
   return [
     ...parts,
     ...item.copies
-      .filter((copy) => copy.state !== "leads" && copy.state !== "follows")
-      .map((copy) => `${copy.node}: ${copy.text || copy.state}`),
+      .filter((replica) => replica.state !== "leads" && replica.state !== "follows")
+      .map((replica) => `${replica.node}: ${replica.text || replica.state}`),
   ].join(", ");
 }
 
-function Cells({ items, across, cell }: { items: Partition[]; across: number; cell: number }) {
+function Cells({ items, perRow, cell }: { items: Partition[]; perRow: number; cell: number }) {
   const paths = LEVELS.map(() => "");
-  let thin = "";
-  let dead = "";
+  let underReplicated = "";
+  let leaderless = "";
   const size = cell - 2;
-  // The few busiest ones share the strongest colour, so that the others differ.
+  // Scale colours to the 98th percentile, so that a few hot partitions do not flatten the rest.
   const rates = items.map((item) => item.writes_per_s ?? 0).toSorted((one, other) => one - other);
-  const most = Math.max(rates[Math.floor(rates.length * 0.98)] ?? 0, 1);
+  const max = Math.max(rates[Math.floor(rates.length * 0.98)] ?? 0, 1);
   items.forEach((item, at) => {
-    const [x, y] = [(at % across) * cell, Math.floor(at / across) * cell];
+    const [x, y] = [(at % perRow) * cell, Math.floor(at / perRow) * cell];
     const square = `M${x} ${y}h${size}v${size}h${-size}z`;
-    if (item.leader === null) dead += square;
-    else if (lacks(item)) thin += `${square}M${x} ${y + size}L${x + size} ${y}`;
+    if (item.leader === null) leaderless += square;
+    else if (isUnderReplicated(item)) underReplicated += `${square}M${x} ${y + size}L${x + size} ${y}`;
     else {
-      const level = Math.min(LEVELS.length - 1, Math.floor(Math.sqrt((item.writes_per_s ?? 0) / most) * LEVELS.length));
+      const level = Math.min(LEVELS.length - 1, Math.floor(Math.sqrt((item.writes_per_s ?? 0) / max) * LEVELS.length));
       paths[level] += square;
     }
   });
   return (
     <>
       {paths.map((d, level) => (
-        // biome-ignore lint/suspicious/noArrayIndexKey: a level is its number.
+        // biome-ignore lint/suspicious/noArrayIndexKey: a level is identified by its index.
         <path key={level} d={d} class="leads" opacity={LEVELS[level]} />
       ))}
-      <path d={thin} class="lacks" />
-      <path d={dead} class="nobody" />
+      <path d={underReplicated} class="under-replicated" />
+      <path d={leaderless} class="leaderless" />
     </>
   );
 }

@@ -1,37 +1,39 @@
-// A few partitions in words.
+// Lists a small number of partitions and their replicas.
 import type { Copy, Partition } from "../api";
 import { bytes, count } from "../format";
 import { Scroll } from "../ui/scroll";
 
-const holds = (state: string) => (state === "leads" ? "leads" : state === "follows" ? "holds" : state === "down" ? "" : "partly");
+const replicaClass = (state: string) =>
+  state === "leads" ? "leads" : state === "follows" ? "follower" : state === "down" ? "" : "lagging";
 
-/** The copies of the only partition. */
-export function Copies({ copies }: { copies: Copy[] }) {
-  const isPartly = copies.some((copy) => holds(copy.state) === "partly");
+/** Lists the replicas of a cluster that has one partition. */
+export function Replicas({ replicas }: { replicas: Copy[] }) {
+  const hasLagging = replicas.some((replica) => replicaClass(replica.state) === "lagging");
   return (
     <>
-      <dl class="copies">
-        {copies.map((copy) => (
-          <div key={copy.node}>
-            <dt title={copy.node}>{copy.node}</dt>
+      <dl class="replicas">
+        {replicas.map((replica) => (
+          <div key={replica.node}>
+            <dt title={replica.node}>{replica.node}</dt>
             <dd>
-              <i aria-hidden="true" class={holds(copy.state)} />
-              {copy.text}
+              <i aria-hidden="true" class={replicaClass(replica.state)} />
+              {replica.text}
             </dd>
           </div>
         ))}
       </dl>
-      <p class="key">
-        {copies.some((copy) => copy.state === "leads") && <span class="leads">leads</span>}
-        <span class="holds">has a copy</span>
-        {isPartly && <span class="partly">not up to date</span>}
+      <p class="legend">
+        {replicas.some((replica) => replica.state === "leads") && <span class="leads">leader</span>}
+        <span class="follower">replica</span>
+        {hasLagging && <span class="lagging">not up to date</span>}
       </p>
     </>
   );
 }
 
-/** From which key to which one. */
-export const keys = ({ start, end }: Partition): string => (start || end ? `${start || "first key"} to ${end || "last key"}` : "all keys");
+/** Formats a partition's key range. */
+export const keyRange = ({ start, end }: Partition): string =>
+  start || end ? `${start || "first key"} to ${end || "last key"}` : "all keys";
 
 export function Rows({ items }: { items: Partition[] }) {
   return (
@@ -40,16 +42,16 @@ export function Rows({ items }: { items: Partition[] }) {
         <thead>
           <tr>
             <th scope="col" class="num">
-              Number
+              ID
             </th>
-            <th scope="col">Keys</th>
+            <th scope="col">Key range</th>
             <th scope="col">Leader</th>
-            <th scope="col">Other copies</th>
+            <th scope="col">Other replicas</th>
             <th scope="col" class="num">
               Size
             </th>
             <th scope="col" class="num">
-              Writes a second
+              Writes/s
             </th>
           </tr>
         </thead>
@@ -59,15 +61,15 @@ export function Rows({ items }: { items: Partition[] }) {
               <th scope="row" class="num">
                 {item.id}
               </th>
-              <td>{keys(item)}</td>
-              <td>{item.leader ?? <b class="bad">✕ nobody</b>}</td>
+              <td class="key-range">{keyRange(item)}</td>
+              <td>{item.leader ?? <b class="bad">✕ none</b>}</td>
               <td>
                 {item.copies
-                  .filter((copy) => copy.state !== "leads")
-                  .map((copy) => (
-                    <span key={copy.node} class={copy.state === "follows" ? "copy" : "copy warn"}>
-                      {copy.node}
-                      {copy.state !== "follows" && ` ▲ ${copy.text || copy.state}`}
+                  .filter((replica) => replica.state !== "leads")
+                  .map((replica) => (
+                    <span key={replica.node} class={replica.state === "follows" ? "replica" : "replica warn"}>
+                      {replica.node}
+                      {replica.state !== "follows" && ` ▲ ${replica.text || replica.state}`}
                     </span>
                   ))}
               </td>

@@ -1,38 +1,38 @@
-// The slowest requests, and each step of the chosen one.
+// Lists the slowest requests and shows the steps of the selected one.
 import { useState } from "preact/hooks";
 import type { SlowRequest, SlowRequests } from "../api";
-import { moment, percent, took } from "../format";
+import { formatLatency, formatTimestamp, percent } from "../format";
 import { shorten } from "../names";
-import { Few } from "../ui/expandable-list";
-import { Sheet } from "../ui/panel";
+import { ExpandableList } from "../ui/expandable-list";
+import { Panel } from "../ui/panel";
 import { Waterfall } from "./waterfall";
 
 const keyOf = (request: SlowRequest) => `${request.at_unix_ms} ${request.node} ${request.took_us} ${request.key}`;
 
-export function Slow({ slow: { text, items }, names, now }: { slow: SlowRequests; names: Map<string, string>; now: number }) {
-  const [chosen, choose] = useState("");
-  const shown = items.find((request) => keyOf(request) === chosen) ?? items[0];
+export function SlowRequestsPanel({ slow: { text, items }, names, now }: { slow: SlowRequests; names: Map<string, string>; now: number }) {
+  const [selected, select] = useState("");
+  const shown = items.find((request) => keyOf(request) === selected) ?? items[0];
   return (
-    <Sheet id="requests" title="The slowest requests">
-      <p class="answer">{text}</p>
+    <Panel id="requests" title="Slowest requests">
+      <p class="summary">{text}</p>
       {shown && (
         <div class="slow">
           <ul>
-            <Few items={items} most={5} what="quicker ones">
+            <ExpandableList items={items} limit={5} noun="more requests">
               {(request) => (
                 <li key={keyOf(request)}>
-                  <Row request={request} names={names} now={now} isShown={request === shown} choose={choose} />
+                  <Row request={request} names={names} now={now} isShown={request === shown} select={select} />
                 </li>
               )}
-            </Few>
+            </ExpandableList>
           </ul>
           <div>
-            {shown.text && <p class="answer">{shown.text}</p>}
+            {shown.text && <p class="summary">{shown.text}</p>}
             <Waterfall request={shown} names={names} />
           </div>
         </div>
       )}
-    </Sheet>
+    </Panel>
   );
 }
 
@@ -41,18 +41,18 @@ interface RowProps {
   names: Map<string, string>;
   now: number;
   isShown: boolean;
-  choose(key: string): void;
+  select(key: string): void;
 }
 
-function Row({ request, names, now, isShown, choose }: RowProps) {
+function Row({ request, names, now, isShown, select }: RowProps) {
   const { at_unix_ms: at, operation, key, node, took_us, cause, cause_share: share } = request;
   return (
-    <button type="button" aria-pressed={isShown} onClick={() => choose(keyOf(request))}>
-      <time>{moment(at, now)}</time>
+    <button type="button" aria-pressed={isShown} onClick={() => select(keyOf(request))}>
+      <time>{formatTimestamp(at, now)}</time>
       <span class="what">
-        {operation} {key} <small>through {names.get(node) ?? node}</small>
+        {operation} {key} <small>via {names.get(node) ?? node}</small>
       </span>
-      <b>{took(took_us)}</b>
+      <b>{formatLatency(took_us)}</b>
       {cause && (
         <span class="why">
           <i aria-hidden="true">

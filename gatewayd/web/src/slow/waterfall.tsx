@@ -1,7 +1,7 @@
-// The steps of one request, each from its beginning to its end.
+// Draws the steps of one request as a waterfall chart.
 import type { SlowRequest } from "../api";
-import { took } from "../format";
-import { cut, shorten } from "../names";
+import { formatLatency } from "../format";
+import { shorten, truncate } from "../names";
 import { useWidth } from "../ui/width";
 
 const ROW = 24;
@@ -12,7 +12,7 @@ export function Waterfall({ request: { steps, took_us: total }, names }: { reque
   const left = isWide ? 286 : 128;
   const x = (us: number) => left + (us / total) * (width - left - 62);
   const bottom = steps.length * ROW;
-  const label = steps.map((step) => `${step.node}, ${step.step}: ${took(step.took_us)}`).join("; ");
+  const label = steps.map((step) => `${step.node}, ${step.step}: ${formatLatency(step.took_us)}`).join("; ");
   return (
     <div ref={box}>
       {width > 0 && steps.length > 0 && (
@@ -21,27 +21,27 @@ export function Waterfall({ request: { steps, took_us: total }, names }: { reque
             <g key={part}>
               <path d={`M${x(part * total)} 0V${bottom}`} class="grid" />
               <text x={x(part * total)} y={bottom + 16} text-anchor="middle">
-                {part === 0 ? "0" : took(part * total)}
+                {part === 0 ? "0" : formatLatency(part * total)}
               </text>
             </g>
           ))}
-          {steps.map((step, at) => (
+          {steps.map((step, index) => (
             <g
               key={`${step.node} ${step.step} ${step.from_us}`}
               class={step.is_cause ? "cause" : ""}
-              transform={`translate(0 ${at * ROW})`}
+              transform={`translate(0 ${index * ROW})`}
             >
               <text x="0" y="16" class="strong">
-                {cut(isWide ? shorten(step.node, names) : step.step, 17)}
+                {truncate(isWide ? shorten(step.node, names) : step.step, 17)}
               </text>
               {isWide && (
                 <text x="118" y="16">
-                  {cut(step.step, 24)}
+                  {truncate(step.step, 24)}
                 </text>
               )}
               <rect x={x(step.from_us)} y="6" width={Math.max(2, x(step.from_us + step.took_us) - x(step.from_us))} height="12" />
               <text x={x(step.from_us + step.took_us) + 6} y="16">
-                {step.took_us > 0 ? took(step.took_us) : "not awaited"}
+                {step.took_us > 0 ? formatLatency(step.took_us) : "not awaited"}
               </text>
             </g>
           ))}

@@ -1,58 +1,58 @@
-// All that happened, on one time axis: a cause stands above its effect.
+// Draws throughput, latency, leadership and node events on one time axis, so that causes line up with their effects.
 import type { History, Mark } from "../api";
 import { shortNames } from "../names";
 import type { Column } from "./columns";
-import { Durations, height } from "./latency";
 import { Label } from "./labels";
-import { LANE, Lane, LEADER, Leaders, lanes } from "./tracks";
-import { HEIGHT as REQUESTS, Requests } from "./throughput";
+import { height, Latency } from "./latency";
 import { type Scale, ticks } from "./scale";
+import { HEIGHT as THROUGHPUT_HEIGHT, Throughput } from "./throughput";
+import { LEADER_HEIGHT, Leaders, TRACK_HEIGHT, Track, trackedNodes } from "./tracks";
 
-export const FIRST = 20;
+export const CHART_TOP = 20;
 
 interface Props {
   history: History;
   columns: (Column | null)[];
   scale: Scale;
   nodes: string[];
-  /** Whether nodes propose in turn. */
-  takesTurns: boolean;
+  /** Whether the cluster is in BFT mode, where the proposer rotates. */
+  isBft: boolean;
   bottom: number;
 }
 
-/** Where the chart ends. */
+/** Returns the y coordinate of the chart's bottom edge. */
 export function bottomOf(history: History, nodes: string[], isWide: boolean): number {
-  const shown = lanes(history, nodes).length;
-  return startOfLanes(isWide) + LEADER + (shown + (shown < nodes.length ? 1 : 0)) * LANE + 4;
+  const shown = trackedNodes(history, nodes).length;
+  return tracksTop(isWide) + LEADER_HEIGHT + (shown + (shown < nodes.length ? 1 : 0)) * TRACK_HEIGHT + 4;
 }
 
-const startOfLanes = (isWide: boolean) => 42 + REQUESTS + 36 + height(isWide) + 34;
+const tracksTop = (isWide: boolean) => 42 + THROUGHPUT_HEIGHT + 36 + height(isWide) + 34;
 
-export function Chart({ history, columns, scale, nodes, takesTurns, bottom }: Props) {
+export function Chart({ history, columns, scale, nodes, isBft, bottom }: Props) {
   const { isWide, left, right } = scale;
   const middle = (at: number) => left + ((at + 0.5) / columns.length) * (right - left);
-  const shown = lanes(history, nodes);
+  const shown = trackedNodes(history, nodes);
   const names = shortNames([...new Set([...nodes, ...shown])], isWide ? 16 : 12);
-  const top = startOfLanes(isWide);
-  const shared = takesTurns ? "all in turn" : nodes.length > 1 ? "each partition has its own leader" : (nodes[0] ?? "");
+  const top = tracksTop(isWide);
+  const shared = isBft ? "rotating" : nodes.length > 1 ? "each partition has its own leader" : (nodes[0] ?? "");
   const rest = nodes.length - shown.length;
   return (
     <>
       <defs>
-        {["bad", "warn"].map((look) => (
-          <pattern key={look} id={`hatch-${look}`} class={`hatch ${look}`} width="5" height="5" patternUnits="userSpaceOnUse">
+        {["bad", "warn"].map((variant) => (
+          <pattern key={variant} id={`hatch-${variant}`} class={`hatch ${variant}`} width="5" height="5" patternUnits="userSpaceOnUse">
             <path d="M-1 6L6-1" />
           </pattern>
         ))}
       </defs>
-      <Requests top={42} scale={scale} columns={columns} middle={middle} />
-      <Durations top={42 + REQUESTS + 36} scale={scale} columns={columns} middle={middle} />
-      <Label y={top} text={takesTurns ? "Who proposes" : "Who leads"} {...(isWide && { more: "and what happened to the nodes" })} />
+      <Throughput top={42} scale={scale} columns={columns} middle={middle} />
+      <Latency top={42 + THROUGHPUT_HEIGHT + 36} scale={scale} columns={columns} middle={middle} />
+      <Label y={top} text={isBft ? "Proposer" : "Leader"} {...(isWide && { detail: "and node events" })} />
       <Leaders top={top} scale={scale} history={history} names={names} shared={shared} />
       {shown.map((name, at) => (
-        <Lane
+        <Track
           key={name}
-          top={top + LEADER + at * LANE}
+          top={top + LEADER_HEIGHT + at * TRACK_HEIGHT}
           scale={scale}
           name={names.get(name) ?? name}
           marks={history.marks.filter((mark) => mark.node === name && isWithin(mark, history))}
@@ -60,7 +60,7 @@ export function Chart({ history, columns, scale, nodes, takesTurns, bottom }: Pr
       ))}
       {rest > 0 && (
         <text x={left} y={bottom - 11}>
-          {shown.length === 0 ? "Nothing happened to the nodes." : `Nothing happened to the other ${rest} nodes.`}
+          {shown.length === 0 ? "No node events." : `No events on the other ${rest} nodes.`}
         </text>
       )}
       {ticks(scale).map(([at, text]) => (
@@ -78,7 +78,7 @@ export function Chart({ history, columns, scale, nodes, takesTurns, bottom }: Pr
 
 const isWithin = (mark: Mark, { from_unix_ms: from }: History) => mark.until_unix_ms === null || mark.until_unix_ms >= from;
 
-// The numbers of the events, as in the list below. Where many happened at once only the newest ones have room.
+// Draws the numbers of the events listed below the chart. Where they would overlap, only the newest are drawn.
 function Flags({ history: { events }, scale, bottom }: { history: History; scale: Scale; bottom: number }) {
   let free = Number.POSITIVE_INFINITY;
   return (
@@ -90,9 +90,9 @@ function Flags({ history: { events }, scale, bottom }: { history: History; scale
         free = flag - 18;
         return (
           <g key={`${event.at_unix_ms} ${event.text}`}>
-            <path d={`M${x} ${FIRST}V${bottom}`} class="event" />
-            <rect x={flag - 8} y={FIRST - 16} width="16" height="16" rx="2" class="flag" />
-            <text x={flag} y={FIRST - 4} text-anchor="middle" class="flag-text">
+            <path d={`M${x} ${CHART_TOP}V${bottom}`} class="event" />
+            <rect x={flag - 8} y={CHART_TOP - 16} width="16" height="16" rx="2" class="flag" />
+            <text x={flag} y={CHART_TOP - 4} text-anchor="middle" class="flag-text">
               {at + 1}
             </text>
           </g>

@@ -1,4 +1,4 @@
-// The points of a history, joined until each column of the chart is wide enough to be seen.
+// Merges the points of a history into columns that are wide enough to see.
 import type { History, Point } from "../api";
 import { quantile } from "../latency";
 
@@ -7,31 +7,31 @@ export interface Column {
   reads: number;
   writes: number;
   failed: number;
-  /** How many writes ended in each bucket, from bucket 0 on. */
+  /** The number of writes in each latency bucket, starting at bucket 0. */
   counts: number[];
-  /** Where half of them, and 99 % of them, had ended; null without writes. */
-  half: number | null;
-  most: number | null;
+  /** The bucket positions of p50 and p99, or null if there were no writes. */
+  p50: number | null;
+  p99: number | null;
 }
 
-/** All columns of the history in their order; null where nobody knows. */
-export function columns(history: History, atMost: number): (Column | null)[] {
+/** Returns the columns in time order, with null where there is no data. */
+export function columns(history: History, maxColumns: number): (Column | null)[] {
   const { from_unix_ms: from, until_unix_ms: until, step_ms: step, points } = history;
   const steps = Math.max(1, Math.round((until - from) / step));
-  const joined = Math.max(1, Math.ceil(steps / atMost));
-  const size = Math.ceil(steps / joined);
+  const stepsPerColumn = Math.max(1, Math.ceil(steps / maxColumns));
+  const size = Math.ceil(steps / stepsPerColumn);
   const groups = Array.from({ length: size }, (): Point[] => []);
-  for (const point of points) groups[Math.floor((point.at_unix_ms - from) / step / joined)]?.push(point);
-  return groups.map((group, at) => (group.length > 0 ? join(group, from + at * joined * step) : null));
+  for (const point of points) groups[Math.floor((point.at_unix_ms - from) / step / stepsPerColumn)]?.push(point);
+  return groups.map((group, index) => (group.length > 0 ? merge(group, from + index * stepsPerColumn * step) : null));
 }
 
-// Counts are added, rates are averaged, and of failures the peak is kept: nobody wants to miss those.
-function join(points: Point[], from: number): Column {
+// Sums counts and averages rates, but keeps the peak failure rate so that short bursts stay visible.
+function merge(points: Point[], from: number): Column {
   const counts: number[] = [];
   for (const { first_bucket: first, write_counts } of points) {
-    write_counts.forEach((count, at) => {
-      while (counts.length <= first + at) counts.push(0);
-      counts[first + at] = (counts[first + at] ?? 0) + count;
+    write_counts.forEach((count, index) => {
+      while (counts.length <= first + index) counts.push(0);
+      counts[first + index] = (counts[first + index] ?? 0) + count;
     });
   }
   const mean = (rate: (point: Point) => number) => points.reduce((sum, point) => sum + rate(point), 0) / points.length;
@@ -41,7 +41,7 @@ function join(points: Point[], from: number): Column {
     writes: mean((point) => point.writes_per_s),
     failed: Math.max(...points.map((point) => point.failed_per_s)),
     counts,
-    half: quantile(counts, 0.5),
-    most: quantile(counts, 0.99),
+    p50: quantile(counts, 0.5),
+    p99: quantile(counts, 0.99),
   };
 }

@@ -1,36 +1,36 @@
-// Words beside the lines of a chart.
+// Labels and line paths for the timeline charts.
 import type { Scale } from "./scale";
 
-export function Label({ y, text, more }: { y: number; text: string; more?: string }) {
+export function Label({ y, text, detail }: { y: number; text: string; detail?: string }) {
   return (
     <text x="0" y={y - 9}>
-      <tspan class="strong bold">{text}</tspan> {more}
+      <tspan class="strong bold">{text}</tspan> {detail}
     </text>
   );
 }
 
-export interface End {
+export interface LineLabel {
   y: number;
   text: string;
   class?: string;
 }
 
-/** The same in one line, for where there is no room beside the chart. */
-export const tellAll = (ends: End[]): string => ends.map((end) => end.text).join(", ");
+/** Joins the labels into one line, for screens with no space beside the chart. */
+export const joinLabels = (labels: LineLabel[]): string => labels.map((end) => end.text).join(", ");
 
-const LINE = 15;
+const LINE_HEIGHT = 15;
 
-/** What the lines end with. Those that lie close together are moved apart. */
-export function Ends({ scale, ends }: { scale: Scale; ends: End[] }) {
+/** Draws a label at the end of each line, and moves overlapping labels apart. */
+export function LineLabels({ scale, labels }: { scale: Scale; labels: LineLabel[] }) {
   if (!scale.isWide) return null;
   let free = Number.NEGATIVE_INFINITY;
   return (
     <>
-      {ends
+      {labels
         .toSorted((one, other) => one.y - other.y)
         .map((end) => {
           const y = Math.max(end.y, free);
-          free = y + LINE;
+          free = y + LINE_HEIGHT;
           return (
             <text key={end.text} x={scale.right + 8} y={y + 4} class={end.class}>
               {end.text}
@@ -41,13 +41,13 @@ export function Ends({ scale, ends }: { scale: Scale; ends: End[] }) {
   );
 }
 
-/** A line through the columns, with gaps where there is no value. */
-export function line(values: (number | null)[], x: (at: number) => number, y: (value: number) => number): string {
+/** Returns a path through the values, with gaps where a value is missing. */
+export function line(values: (number | null)[], x: (index: number) => number, y: (value: number) => number): string {
   let d = "";
-  let isOn = false;
-  values.forEach((value, at) => {
-    if (value !== null) d += `${isOn ? "L" : "M"}${x(at).toFixed(1)} ${y(value).toFixed(1)}${isOn ? "" : "h.01"}`;
-    isOn = value !== null;
+  let isDrawing = false;
+  values.forEach((value, index) => {
+    if (value !== null) d += `${isDrawing ? "L" : "M"}${x(index).toFixed(1)} ${y(value).toFixed(1)}${isDrawing ? "" : "h.01"}`;
+    isDrawing = value !== null;
   });
   return d;
 }

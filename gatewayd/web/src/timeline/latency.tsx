@@ -1,14 +1,14 @@
-// How long writes took: all of them as a heat map, with the lines of the middle one and of 99 %.
-import { took } from "../format";
-import { duration, place, quantile } from "../latency";
+// Draws write latency as a heat map with p50 and p99 lines.
+import { formatLatency } from "../format";
+import { bucketPosition, latencyAt, quantile } from "../latency";
 import type { Column } from "./columns";
-import { type End, Ends, Label, line, tellAll } from "./labels";
+import { joinLabels, Label, type LineLabel, LineLabels, line } from "./labels";
 import type { Scale } from "./scale";
 
 const LEVELS = 7;
 const TICKS_US = [100, 1000, 10_000, 100_000, 1e6, 1e7, 1e8];
-// A chart of fewer buckets would make noise look like news.
-const LEAST_ROWS = 20;
+// With fewer buckets, the chart would exaggerate noise.
+const MIN_ROWS = 20;
 
 export const height = (isWide: boolean): number => (isWide ? 148 : 130);
 
@@ -16,43 +16,44 @@ interface Props {
   top: number;
   scale: Scale;
   columns: (Column | null)[];
-  middle(at: number): number;
+  middle(index: number): number;
 }
 
-export function Durations({ top, scale, columns, middle }: Props) {
+export function Latency({ top, scale, columns, middle }: Props) {
   const [low, high] = range(columns);
   const size = height(scale.isWide);
-  const y = (place: number) => top + size - ((place - low) / (high - low)) * size;
+  const y = (position: number) => top + size - ((position - low) / (high - low)) * size;
   const last = columns.findLast((column) => column !== null);
-  const ends: End[] = [];
-  if (last && last.half !== null && last.most !== null)
-    ends.push(
-      { y: y(last.most), text: `99 % ≤ ${took(duration(last.most))}`, class: "strong" },
-      { y: y(last.half), text: `half ≤ ${took(duration(last.half))}` },
+  const labels: LineLabel[] = [];
+  if (last && last.p50 !== null && last.p99 !== null)
+    labels.push(
+      { y: y(last.p99), text: `p99 ${formatLatency(latencyAt(last.p99))}`, class: "strong" },
+      { y: y(last.p50), text: `p50 ${formatLatency(latencyAt(last.p50))}` },
     );
-  else if (last) ends.push({ y: top + size / 2, text: "none answered", class: "strong bold" });
+  else if (last) labels.push({ y: top + size / 2, text: "no writes", class: "strong bold" });
   return (
     <g>
       {heat(columns, middle, y, low).map((d, level) => (
-        // biome-ignore lint/suspicious/noArrayIndexKey: a level is its number.
+        // biome-ignore lint/suspicious/noArrayIndexKey: a level is identified by its index.
         <path key={level} class="heat" opacity={(0.1 + level * 0.13).toFixed(2)} d={d} />
       ))}
-      {TICKS_US.filter((us) => place(us) > low && place(us) < high).map((us) => (
+      {TICKS_US.filter((us) => bucketPosition(us) > low && bucketPosition(us) < high).map((us) => (
         <g key={us}>
-          <path d={`M${scale.left} ${y(place(us))}H${scale.right}`} class="grid" />
-          <text x={scale.isWide ? scale.left - 8 : 0} y={y(place(us)) + 4} text-anchor={scale.isWide ? "end" : "start"} class="tick">
-            {took(us)}
+          <path d={`M${scale.left} ${y(bucketPosition(us))}H${scale.right}`} class="grid" />
+          <text
+            x={scale.isWide ? scale.left - 8 : 0}
+            y={y(bucketPosition(us)) + 4}
+            text-anchor={scale.isWide ? "end" : "start"}
+            class="tick"
+          >
+            {formatLatency(us)}
           </text>
         </g>
       ))}
-      <Label
-        y={top}
-        text="How long writes took"
-        more={scale.isWide ? "every one is counted; the stronger the colour, the more" : tellAll(ends.toReversed())}
-      />
+      <Label y={top} text="Write latency" detail={scale.isWide ? "a stronger colour means more writes" : joinLabels(labels.toReversed())} />
       <path
         d={line(
-          columns.map((column) => column?.most ?? null),
+          columns.map((column) => column?.p99 ?? null),
           middle,
           y,
         )}
@@ -60,34 +61,34 @@ export function Durations({ top, scale, columns, middle }: Props) {
       />
       <path
         d={line(
-          columns.map((column) => column?.half ?? null),
+          columns.map((column) => column?.p50 ?? null),
           middle,
           y,
         )}
         class="p50"
       />
-      <Ends scale={scale} ends={ends} />
+      <LineLabels scale={scale} labels={labels} />
     </g>
   );
 }
 
 function range(columns: (Column | null)[]): [number, number] {
-  const places = (share: number) => columns.flatMap((column) => (column ? (quantile(column.counts, share) ?? []) : []));
-  const low = Math.floor(Math.min(place(1000), ...places(0.01))) - 1;
-  return [low, Math.max(low + LEAST_ROWS, Math.ceil(Math.max(...places(0.999), 0)) + 1)];
+  const positions = (share: number) => columns.flatMap((column) => (column ? (quantile(column.counts, share) ?? []) : []));
+  const low = Math.floor(Math.min(bucketPosition(1000), ...positions(0.01))) - 1;
+  return [low, Math.max(low + MIN_ROWS, Math.ceil(Math.max(...positions(0.999), 0)) + 1)];
 }
 
-// One path for each strength of colour.
-function heat(columns: (Column | null)[], middle: (at: number) => number, y: (place: number) => number, low: number): string[] {
+// Returns one path for each colour intensity.
+function heat(columns: (Column | null)[], middle: (index: number) => number, y: (position: number) => number, low: number): string[] {
   const levels = Array.from({ length: LEVELS }, () => "");
   const cell = middle(1) - middle(0);
-  columns.forEach((column, at) => {
+  columns.forEach((column, index) => {
     const all = column?.counts.reduce((sum, count) => sum + count, 0) ?? 0;
     column?.counts.forEach((count, bucket) => {
       const share = count / all;
       if (share < 0.0007 || bucket <= low) return;
       const level = Math.min(LEVELS - 1, Math.floor(Math.sqrt(share / 0.16) * 6.2));
-      const [left, top, bottom] = [middle(at) - cell / 2, y(bucket), y(bucket - 1)];
+      const [left, top, bottom] = [middle(index) - cell / 2, y(bucket), y(bucket - 1)];
       levels[level] +=
         `M${left.toFixed(1)} ${top.toFixed(1)}h${(cell + 0.3).toFixed(1)}V${(bottom + 0.3).toFixed(1)}h${(-cell - 0.3).toFixed(1)}z`;
     });

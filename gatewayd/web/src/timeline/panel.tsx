@@ -1,131 +1,129 @@
-// What happened, and what came of it.
+// The timeline panel: charts, the time window selector and the event list.
 import { useMemo, useState } from "preact/hooks";
 import type { History } from "../api";
-import type { Seen, Span } from "../feed/feed";
-import { count, moment, took } from "../format";
-import { duration } from "../latency";
+import type { FeedState, TimeWindow } from "../feed/feed";
+import { count, formatLatency, formatTimestamp } from "../format";
+import { latencyAt } from "../latency";
 import { shortNames } from "../names";
-import { Explore } from "../ui/chart-cursor";
-import { Few } from "../ui/expandable-list";
-import { Sheet } from "../ui/panel";
+import { ChartCursor } from "../ui/chart-cursor";
+import { ExpandableList } from "../ui/expandable-list";
+import { Panel } from "../ui/panel";
 import { useWidth } from "../ui/width";
-import { bottomOf, Chart, FIRST } from "./chart";
+import { bottomOf, CHART_TOP, Chart } from "./chart";
 import { type Column, columns as toColumns } from "./columns";
 import { scale as toScale } from "./scale";
+import { fitToData } from "./zoom";
 
-const SPANS: [Span, string, string][] = [
-  ["10m", "10 min", "The last 10 minutes"],
-  ["1h", "1 h", "The last hour"],
-  ["6h", "6 h", "The last 6 hours"],
-  ["7d", "7 d", "The last 7 days"],
+const WINDOWS: [TimeWindow, string, string][] = [
+  ["10m", "10 min", "Last 10 minutes"],
+  ["1h", "1 h", "Last hour"],
+  ["6h", "6 h", "Last 6 hours"],
+  ["7d", "7 d", "Last 7 days"],
 ];
 
 interface Props {
-  seen: Seen;
+  feedState: FeedState;
   nodes: string[];
-  takesTurns: boolean;
-  choose(span: Span): void;
+  isBft: boolean;
+  select(timeWindow: TimeWindow): void;
 }
 
-export function Hour({ seen: { history, span, missing }, nodes, takesTurns, choose }: Props) {
-  const [reading, setReading] = useState("");
-  const title = SPANS.find(([name]) => name === (history?.window ?? span))?.[2] ?? "What happened";
-  const tools = (
-    // biome-ignore lint/a11y/useSemanticElements: a fieldset would want a legend that is seen.
-    <div class="choice" role="group" aria-label="How much time is shown">
-      {SPANS.map(([name, text]) => (
-        <button key={name} type="button" aria-pressed={name === span} onClick={() => choose(name)}>
+export function TimelinePanel({ feedState: { history, timeWindow, historyError }, nodes, isBft, select }: Props) {
+  const fitted = useMemo(() => history && fitToData(history), [history]);
+  const [readout, setReadout] = useState("");
+  const title = WINDOWS.find(([name]) => name === (history?.window ?? timeWindow))?.[2] ?? "Timeline";
+  const controls = (
+    // biome-ignore lint/a11y/useSemanticElements: a fieldset would need a visible legend.
+    <div class="choice" role="group" aria-label="Time window">
+      {WINDOWS.map(([name, text]) => (
+        <button key={name} type="button" aria-pressed={name === timeWindow} onClick={() => select(name)}>
           {text}
         </button>
       ))}
     </div>
   );
-  const about = reading || (history && history.window !== span ? missing || "It is on its way." : "Point at a moment to read it.");
+  const subtitle = readout || (history && history.window !== timeWindow ? historyError || "Loading…" : "Hover over the chart for details.");
   return (
-    <Sheet id="hour" title={title} about={about} tools={tools}>
-      {history ? (
-        <Timeline history={history} nodes={nodes} takesTurns={takesTurns} read={setReading} />
-      ) : (
-        <p>This node has told nothing of it yet.</p>
-      )}
-    </Sheet>
+    <Panel id="timeline" title={title} subtitle={subtitle} controls={controls}>
+      {fitted ? <Timeline history={fitted} nodes={nodes} isBft={isBft} onReadout={setReadout} /> : <p>No history has been received yet.</p>}
+    </Panel>
   );
 }
 
 interface TimelineProps {
   history: History;
   nodes: string[];
-  takesTurns: boolean;
-  read(text: string): void;
+  isBft: boolean;
+  onReadout(text: string): void;
 }
 
-function Timeline({ history, nodes, takesTurns, read }: TimelineProps) {
+function Timeline({ history, nodes, isBft, onReadout }: TimelineProps) {
   const [box, width] = useWidth();
   const [at, setAt] = useState<number | null>(null);
-  const known = nodes.join("\n");
-  // The overview comes each second and changes nothing here.
-  // biome-ignore lint/correctness/useExhaustiveDependencies: the names say whether the nodes are the same.
+  const nodesKey = nodes.join("\n");
+  // Avoid redrawing the charts for the overview that arrives every second.
+  // biome-ignore lint/correctness/useExhaustiveDependencies: `nodesKey` changes whenever the nodes do.
   const drawn = useMemo(() => {
     const longest = Math.max(...[...shortNames(nodes, 16).values()].map((name) => name.length));
     const scale = toScale(history, width, longest * 6.8 + 10);
     const columns = toColumns(history, Math.max(1, Math.floor((scale.right - scale.left) / (scale.isWide ? 3 : 4))));
     const bottom = bottomOf(history, nodes, scale.isWide);
-    return { scale, columns, bottom, chart: <Chart {...{ history, columns, scale, nodes, takesTurns, bottom }} /> };
-  }, [history, known, takesTurns, width]);
+    return { scale, columns, bottom, chart: <Chart {...{ history, columns, scale, nodes, isBft, bottom }} /> };
+  }, [history, nodesKey, isBft, width]);
   const { scale, columns, bottom } = drawn;
   const last = columns.length - 1;
-  const words = (place: number) =>
-    tell(columns[place] ?? null, scale.from + (place / columns.length) * (scale.until - scale.from), scale.until);
-  const choose = (place: number | null) => {
-    setAt(place);
-    read(place === null ? "" : words(place));
+  const describeAt = (index: number) =>
+    describe(columns[index] ?? null, scale.from + (index / columns.length) * (scale.until - scale.from), scale.until);
+  const select = (index: number | null) => {
+    setAt(index);
+    onReadout(index === null ? "" : describeAt(index));
   };
   const find = (x: number) => {
-    const place = Math.floor(((x - scale.left) / (scale.right - scale.left)) * columns.length);
-    return place >= 0 && place <= last ? place : null;
+    const index = Math.floor(((x - scale.left) / (scale.right - scale.left)) * columns.length);
+    return index >= 0 && index <= last ? index : null;
   };
   const x = scale.left + (((at ?? 0) + 0.5) / columns.length) * (scale.right - scale.left);
   return (
     <>
       <div ref={box} class="chart">
         {width > 0 && (
-          <Explore
-            label="Moments of this time"
+          <ChartCursor
+            label="Timeline"
             size={columns.length}
             at={at}
-            choose={choose}
-            says={words(at ?? last)}
+            select={select}
+            valueText={describeAt(at ?? last)}
             steps={[1, 10]}
             find={find}
           >
             <svg width={width} height={bottom + 22} aria-hidden="true">
               {drawn.chart}
-              {at !== null && <path d={`M${x} ${FIRST}V${bottom}`} class="cursor" />}
+              {at !== null && <path d={`M${x} ${CHART_TOP}V${bottom}`} class="cursor" />}
             </svg>
-          </Explore>
+          </ChartCursor>
         )}
       </div>
       {history.events.length > 0 && (
         <ol class="events">
-          <Few items={history.events} most={6} what="older events">
-            {(event, place) => (
+          <ExpandableList items={history.events} limit={6} noun="older events">
+            {(event, index) => (
               <li key={`${event.at_unix_ms} ${event.text}`}>
-                <span class="flag">{place + 1}</span>
-                <time>{moment(event.at_unix_ms, history.until_unix_ms)}</time>
+                <span class="flag">{index + 1}</span>
+                <time>{formatTimestamp(event.at_unix_ms, history.until_unix_ms)}</time>
                 <span>{event.text}</span>
               </li>
             )}
-          </Few>
+          </ExpandableList>
         </ol>
       )}
     </>
   );
 }
 
-function tell(column: Column | null, at: number, now: number): string {
-  const when = moment(at, now);
-  if (!column) return `${when}: nobody knows`;
-  const { reads, writes, failed, half, most } = column;
-  const durations = half === null || most === null ? "no write answered" : `half ≤ ${took(duration(half))}, 99 % ≤ ${took(duration(most))}`;
-  return `${when}: ${count(reads)} reads, ${count(writes)} writes${failed > 0 ? `, ${count(failed)} failed` : ""} a second; ${durations}`;
+function describe(column: Column | null, at: number, now: number): string {
+  const when = formatTimestamp(at, now);
+  if (!column) return `${when}: no data`;
+  const { reads, writes, failed, p50, p99 } = column;
+  const latency = p50 === null || p99 === null ? "no writes" : `p50 ${formatLatency(latencyAt(p50))}, p99 ${formatLatency(latencyAt(p99))}`;
+  return `${when}: ${count(reads)} reads, ${count(writes)} writes${failed > 0 ? `, ${count(failed)} failed` : ""} per second; ${latency}`;
 }

@@ -1,25 +1,26 @@
-// Who led, and a lane for each node to which something happened.
+// Draws the leader track and a track of events for each node.
 import type { History, Mark } from "../api";
 import type { Scale } from "./scale";
 
-export const LEADER = 26;
-export const LANE = 20;
-const MOST_LANES = 12;
+export const LEADER_HEIGHT = 26;
+export const TRACK_HEIGHT = 20;
+const MAX_TRACKS = 12;
+const LEADER_KNOWN_MS = 20_000;
 
-// What a mark is called, and how it is drawn.
+// The label and style of each kind of annotation.
 const KINDS: Record<string, [string, string]> = {
   down: ["down", "bad"],
   slow_disk: ["slow disk", "warn"],
-  stalled_disk: ["disk stands still", "warn"],
-  joining: ["joining", "sea"],
-  draining: ["being emptied", "sea"],
+  stalled_disk: ["disk stalled", "warn"],
+  joining: ["joining", "accent"],
+  draining: ["draining", "accent"],
 };
 
-/** The nodes that get a lane: all of a small cluster, else those with something to tell. */
-export function lanes({ marks }: History, nodes: string[]): string[] {
+/** Returns the nodes that get a track: all nodes of a small cluster, otherwise only those with events. */
+export function trackedNodes({ marks }: History, nodes: string[]): string[] {
   const marked = new Set(marks.map((mark) => mark.node));
   const gone = [...marked].filter((name) => !nodes.includes(name));
-  return [...nodes, ...gone].filter((name) => nodes.length <= 4 || marked.has(name)).slice(0, MOST_LANES);
+  return [...nodes, ...gone].filter((name) => nodes.length <= 4 || marked.has(name)).slice(0, MAX_TRACKS);
 }
 
 interface LeadersProps {
@@ -27,13 +28,13 @@ interface LeadersProps {
   scale: Scale;
   history: History;
   names: Map<string, string>;
-  /** What to say when no single node leads. */
+  /** The label to show when there is no single leader. */
   shared: string;
 }
 
-export function Leaders({ top, scale, history: { leaders, points }, names, shared }: LeadersProps) {
-  // Before the first point nobody knows who led, nor whether there was one for all.
-  if (leaders.length === 0 && points.length === 0) return null;
+export function Leaders({ top, scale, history: { leaders, points, step_ms: step }, names, shared }: LeadersProps) {
+  // Leadership comes from ten-second samples, so it is unknown until the first one is complete.
+  if (leaders.length === 0 && points.length * step < LEADER_KNOWN_MS) return null;
   if (leaders.length === 0) {
     return (
       <g>
@@ -52,7 +53,7 @@ export function Leaders({ top, scale, history: { leaders, points }, names, share
         return (
           <g key={from}>
             <title>{text}</title>
-            <rect x={left} y={top} width={Math.max(1, right - left - 1)} height="20" class={node ? "leads" : "nobody"} />
+            <rect x={left} y={top} width={Math.max(1, right - left - 1)} height="20" class={node ? "leads" : "leaderless"} />
             {fits(text, left, right) && (
               <text x={left + 8} y={top + 14} class={node ? "strong" : "on-bad"}>
                 {text}
@@ -66,11 +67,11 @@ export function Leaders({ top, scale, history: { leaders, points }, names, share
   );
 }
 
-const nameOf = (node: string, names: Map<string, string>) => (node === "" ? "nobody" : (names.get(node) ?? node));
+const nameOf = (node: string, names: Map<string, string>) => (node === "" ? "no leader" : (names.get(node) ?? node));
 
 const fits = (text: string, left: number, right: number) => right - left > text.length * 7 + 12;
 
-// Who leads now is worth its name, also when that has just begun: then it stands to the left of it.
+// Labels the current leader to the left of its bar if the bar is still too short for the name.
 function LastLeader({ top, scale, leaders, names }: Omit<LeadersProps, "history" | "shared"> & { leaders: History["leaders"] }) {
   const last = leaders.at(-1);
   const before = leaders.at(-2);
@@ -86,14 +87,14 @@ function LastLeader({ top, scale, leaders, names }: Omit<LeadersProps, "history"
   );
 }
 
-interface LaneProps {
+interface TrackProps {
   top: number;
   scale: Scale;
   name: string;
   marks: Mark[];
 }
 
-export function Lane({ top, scale, name, marks }: LaneProps) {
+export function Track({ top, scale, name, marks }: TrackProps) {
   const start = scale.isWide ? scale.left : name.length * 6.8 + 8;
   return (
     <g>
@@ -102,29 +103,29 @@ export function Lane({ top, scale, name, marks }: LaneProps) {
       </text>
       <path d={`M${start} ${top + 9}H${scale.right}`} class="axis" />
       {marks.map((mark) => (
-        <Happened key={`${mark.kind} ${mark.from_unix_ms}`} top={top} scale={scale} start={start} mark={mark} />
+        <Annotation key={`${mark.kind} ${mark.from_unix_ms}`} top={top} scale={scale} start={start} mark={mark} />
       ))}
     </g>
   );
 }
 
-function Happened({ top, scale, start, mark }: { top: number; scale: Scale; start: number; mark: Mark }) {
+function Annotation({ top, scale, start, mark }: { top: number; scale: Scale; start: number; mark: Mark }) {
   const left = Math.max(start, scale.x(mark.from_unix_ms));
   if (mark.kind === "restart") return <path d={`M${left} ${top + 2}l5 7-5 7-5-7z`} class="restart" />;
   const right = Math.max(scale.x(mark.until_unix_ms ?? scale.until), left + 5);
-  const [word, look] = KINDS[mark.kind] ?? [mark.kind.replaceAll("_", " "), "sea"];
-  const room = word.length * 6.4 + 9;
-  // Only what goes on has its word; the events below name the rest.
-  const side = mark.until_unix_ms !== null ? null : left - room > start ? left - 6 : null;
+  const [label, variant] = KINDS[mark.kind] ?? [mark.kind.replaceAll("_", " "), "accent"];
+  const labelWidth = label.length * 6.4 + 9;
+  // Only ongoing conditions are labelled. The event list describes the others.
+  const side = mark.until_unix_ms !== null ? null : left - labelWidth > start ? left - 6 : null;
   return (
     <g>
-      <title>{word}</title>
-      <rect x={left} y={top + 3} width={right - left} height="12" class={`during ${look}`} />
+      <title>{label}</title>
+      <rect x={left} y={top + 3} width={right - left} height="12" class={`period ${variant}`} />
       {side !== null && (
         <>
-          <rect x={side - room + 4} y={top + 1} width={room} height="16" class="behind" />
+          <rect x={side - labelWidth + 4} y={top + 1} width={labelWidth} height="16" class="backdrop" />
           <text x={side} y={top + 13} text-anchor="end" class="strong">
-            {word}
+            {label}
           </text>
         </>
       )}

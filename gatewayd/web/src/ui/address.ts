@@ -1,13 +1,13 @@
-// Addresses that nodes tell. A browser would run some kinds of them.
+// Validates addresses that nodes report, because a browser would execute a javascript: URL.
 
-/** The address if it leads to a page, else an empty text. */
-export function pageAt(address: string): string {
+/** Returns the address if it is an HTTP or HTTPS URL, and otherwise an empty string. */
+export function httpUrl(address: string): string {
   const url = URL.canParse(address) ? new URL(address) : null;
   return url && /^https?:$/.test(url.protocol) ? url.href : "";
 }
 
-/** The page of the manual with this path, which each node has; empty when that is no such path. */
-export const manualAt = (path: string): string => (/^docs\/[\w/-]+\.md$/.test(path) ? `/${path}` : "");
+/** Returns the URL at which the node serves a page of the manual, or an empty string if the path is invalid. */
+export const manualUrl = (path: string): string => (/^docs\/[\w/-]+\.md$/.test(path) ? `/${path}` : "");
 
-/** The console of the node whose REST API has this address; empty when that is none. */
-export const pageOf = (restAddr: string): string => (restAddr ? pageAt(`${location.protocol}//${restAddr}/cluster`) : "");
+/** Returns the console URL for a node's REST address, or an empty string if the address is invalid. */
+export const consoleUrl = (restAddr: string): string => (restAddr ? httpUrl(`${location.protocol}//${restAddr}/cluster`) : "");

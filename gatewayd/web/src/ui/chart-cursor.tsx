@@ -1,60 +1,60 @@
-// A chart whose places can be pointed at, and reached with the arrow keys. Screen readers say what is there, as they do for a slider.
+// Adds a cursor to a chart, controlled by the pointer or the arrow keys. Screen readers treat it as a slider.
 import type { ComponentChildren, JSX } from "preact";
 
 interface Props {
-  /** What is explored, such as: Moments of the last hour. */
+  /** The accessible name of the chart. */
   label: string;
-  /** Number of places. */
+  /** The number of cursor positions. */
   size: number;
-  /** The chosen one, or null. */
+  /** The selected position, or null. */
   at: number | null;
-  choose(at: number | null): void;
-  /** What is at the chosen place, in words. */
-  says: string;
-  /** How far the keys go: left and right, up and down. */
+  select(at: number | null): void;
+  /** A description of the data at the selected position. */
+  valueText: string;
+  /** How far the horizontal and vertical arrow keys move the cursor. */
   steps: [number, number];
-  /** The place below a point of the chart, in pixels; null outside. */
+  /** Returns the position at the given pixel coordinates, or null outside the chart. */
   find(x: number, y: number): number | null;
   children: ComponentChildren;
 }
 
-export function Explore({ label, size, at, choose, says, steps: [across, down], find, children }: Props) {
+export function ChartCursor({ label, size, at, select, valueText, steps: [across, down], find, children }: Props) {
   const last = size - 1;
   const onKeyDown = (event: KeyboardEvent) => {
-    const here = at ?? last;
+    const current = at ?? last;
     const to: Record<string, number> = {
-      ArrowLeft: here - across,
-      ArrowRight: here + across,
-      ArrowUp: here - down,
-      ArrowDown: here + down,
+      ArrowLeft: current - across,
+      ArrowRight: current + across,
+      ArrowUp: current - down,
+      ArrowDown: current + down,
       Home: 0,
-      End: last,
+      LineLabel: last,
     };
     const next = to[event.key];
-    if (event.key === "Escape") choose(null);
+    if (event.key === "Escape") select(null);
     if (next === undefined) return;
     event.preventDefault();
-    choose(Math.max(0, Math.min(last, next)));
+    select(Math.max(0, Math.min(last, next)));
   };
   const point = (event: JSX.TargetedPointerEvent<HTMLDivElement>) => {
     const box = event.currentTarget.getBoundingClientRect();
-    choose(find(event.clientX - box.left, event.clientY - box.top));
+    select(find(event.clientX - box.left, event.clientY - box.top));
   };
   return (
     <div
-      class="explore"
+      class="chart-cursor"
       role="slider"
       tabIndex={0}
       aria-label={label}
       aria-valuemin={0}
       aria-valuemax={last}
       aria-valuenow={at ?? last}
-      aria-valuetext={says}
+      aria-valuetext={valueText}
       onKeyDown={onKeyDown}
       onPointerDown={point}
       onPointerMove={point}
-      onPointerLeave={(event) => event.pointerType === "mouse" && choose(null)}
-      onBlur={() => choose(null)}
+      onPointerLeave={(event) => event.pointerType === "mouse" && select(null)}
+      onBlur={() => select(null)}
     >
       {children}
     </div>

@@ -1,7 +1,7 @@
 // A command with a button that copies it.
 import { useState } from "preact/hooks";
 
-// A page that came without TLS has no navigator.clipboard.
+// Falls back to execCommand, because navigator.clipboard is unavailable without TLS.
 async function copy(text: string): Promise<boolean> {
   try {
     await navigator.clipboard.writeText(text);
@@ -21,17 +21,17 @@ async function copy(text: string): Promise<boolean> {
 }
 
 export function Command({ text }: { text: string }) {
-  const [word, setWord] = useState("Copy");
+  const [label, setLabel] = useState("Copy");
   const onClick = async () => {
-    setWord((await copy(text)) ? "Copied" : "Select it");
-    setTimeout(() => setWord("Copy"), 1500);
+    setLabel((await copy(text)) ? "Copied" : "Copy failed");
+    setTimeout(() => setLabel("Copy"), 1500);
   };
   return (
     <div class="command">
-      {/* biome-ignore lint/a11y/noNoninteractiveTabindex: a long command scrolls, with the keyboard, too. */}
+      {/* biome-ignore lint/a11y/noNoninteractiveTabindex: a long command must be scrollable with the keyboard. */}
       <code tabIndex={0}>{text}</code>
       <button type="button" onClick={onClick}>
-        <span aria-live="polite">{word}</span>
+        <span aria-live="polite">{label}</span>
         <span class="sr">: {text}</span>
       </button>
     </div>

@@ -1,26 +1,26 @@
-// The first items of a list, and a button for the others.
+// Shows the first items of a list and a button that reveals the rest.
 import type { ComponentChildren } from "preact";
 import { useState } from "preact/hooks";
 
 interface Props<T> {
   items: T[];
-  /** How many are shown at first. */
-  most: number;
-  /** What the others are called, such as: older events. */
-  what: string;
-  children(item: T, at: number): ComponentChildren;
+  /** The number of items shown initially. */
+  limit: number;
+  /** What the button calls the hidden items, such as "older events". */
+  noun: string;
+  children(item: T, index: number): ComponentChildren;
 }
 
-export function Few<T>({ items, most, what, children }: Props<T>) {
-  const [all, setAll] = useState(false);
-  const rest = items.length - most;
+export function ExpandableList<T>({ items, limit, noun, children }: Props<T>) {
+  const [showAll, setShowAll] = useState(false);
+  const rest = items.length - limit;
   return (
     <>
-      {(all || rest <= 1 ? items : items.slice(0, most)).map(children)}
-      {!all && rest > 1 && (
+      {(showAll || rest <= 1 ? items : items.slice(0, limit)).map(children)}
+      {!showAll && rest > 1 && (
         <li>
-          <button type="button" class="plain" onClick={() => setAll(true)}>
-            Show {rest} {what}
+          <button type="button" class="plain" onClick={() => setShowAll(true)}>
+            Show {rest} {noun}
           </button>
         </li>
       )}

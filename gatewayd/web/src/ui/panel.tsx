@@ -1,23 +1,23 @@
-// A part of the page with its heading.
+// A section of the page with a heading.
 import type { ComponentChildren } from "preact";
 
 interface Props {
   id: string;
   title: string;
-  /** What the heading leaves open, such as a unit. */
-  about?: ComponentChildren;
-  /** What belongs to the right of the heading. */
-  tools?: ComponentChildren;
+  /** Text that follows the heading, such as a unit. */
+  subtitle?: ComponentChildren;
+  /** Controls to the right of the heading. */
+  controls?: ComponentChildren;
   children: ComponentChildren;
 }
 
-export function Sheet({ id, title, about, tools, children }: Props) {
+export function Panel({ id, title, subtitle, controls, children }: Props) {
   return (
-    <section class="sheet" id={id} aria-labelledby={`${id}-title`}>
+    <section class="panel" id={id} aria-labelledby={`${id}-title`}>
       <header>
         <h2 id={`${id}-title`}>{title}</h2>
-        {about && <p>{about}</p>}
-        {tools}
+        {subtitle && <p>{subtitle}</p>}
+        {controls}
       </header>
       {children}
     </section>

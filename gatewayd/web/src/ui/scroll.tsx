@@ -1,4 +1,4 @@
-// A table that may be wider than the page. Then it scrolls, with the keyboard, too.
+// A container for wide tables. When it overflows, it becomes focusable so that the keyboard can scroll it.
 import type { ComponentChildren } from "preact";
 import { useLayoutEffect, useRef, useState } from "preact/hooks";
 

@@ -1,8 +1,8 @@
-// Charts are drawn in pixels, so they need to know how wide they are.
+// Measures an element's width, because charts are drawn in pixels.
 import type { RefObject } from "preact";
 import { useLayoutEffect, useRef, useState } from "preact/hooks";
 
-/** The element's width, 0 before it is known. */
+/** Returns a ref and the width of its element, which is 0 until it is measured. */
 export function useWidth(): [RefObject<HTMLDivElement>, number] {
   const box = useRef<HTMLDivElement>(null);
   const [width, setWidth] = useState(0);

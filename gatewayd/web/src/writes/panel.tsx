@@ -1,7 +1,7 @@
-// Where a write spends its time, and which requests failed.
+// Shows write latency by step, and failed requests.
 import type { Failures, NodeOverview, WritePath } from "../api";
 import { count } from "../format";
-import { Sheet } from "../ui/panel";
+import { Panel } from "../ui/panel";
 import { Steps } from "./steps";
 
 interface Props {
@@ -12,8 +12,8 @@ interface Props {
 
 export function WritePathPanel({ path, failures, nodes }: Props) {
   return (
-    <Sheet id="writes" title="Where a write spends its time" about="99 % take at most this, in the last minute">
-      {path && <p class="answer">{path.text}</p>}
+    <Panel id="writes" title="Write latency by step" subtitle="p99, last minute">
+      {path && <p class="summary">{path.text}</p>}
       {path && path.nodes.length > 0 && <Steps path={path} leaders={nodes.filter((node) => node.leads).map((node) => node.name)} />}
       {failures && (
         <>
@@ -33,6 +33,6 @@ export function WritePathPanel({ path, failures, nodes }: Props) {
           )}
         </>
       )}
-    </Sheet>
+    </Panel>
   );
 }

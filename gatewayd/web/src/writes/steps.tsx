@@ -1,33 +1,33 @@
-// The steps of a write by nodes. Many nodes: those that stand out or are the slowest, then the most that any other one took.
+// A table of write latency by step and node. A large cluster shows its slowest nodes and the maximum of the rest.
 import type { NodeSteps, StepTime, WritePath } from "../api";
-import { inMs, took } from "../format";
+import { formatLatency, formatMs } from "../format";
 import { shortNames, tinyNames } from "../names";
 import { Scroll } from "../ui/scroll";
 
-const MOST_NODES = 7;
-// From here on a unit in each cell would leave no room for the numbers.
-const TIGHT = 5;
+const MAX_NODES = 7;
+// With this many nodes, the unit moves to the header to save space.
+const COMPACT_NODES = 5;
 
 export function Steps({ path: { steps, nodes }, leaders }: { path: WritePath; leaders: string[] }) {
-  const shown = chosen(nodes);
-  const isTight = shown.length >= TIGHT;
+  const shown = selectNodes(nodes);
+  const isCompact = shown.length >= COMPACT_NODES;
   const all = nodes.map((node) => node.node);
-  const names = isTight ? tinyNames(all, 6) : shortNames(all, shown.length > 2 ? 8 : 14);
-  const text = isTight ? inMs : took;
-  const whole: [string, (node: NodeSteps) => number | null][] = [
-    ["Whole write", (node) => node.write_us],
-    ["Whole read", (node) => node.read_us],
+  const names = isCompact ? tinyNames(all, 6) : shortNames(all, shown.length > 2 ? 8 : 14);
+  const text = isCompact ? formatMs : formatLatency;
+  const totals: [string, (node: NodeSteps) => number | null][] = [
+    ["Write total", (node) => node.write_us],
+    ["Read total", (node) => node.read_us],
   ];
   return (
     <Scroll label="Steps of a write">
-      <table class={`hops ${isTight ? "tight" : ""}`}>
+      <table class={`step-latency ${isCompact ? "compact" : ""}`}>
         <thead>
           <tr>
-            <th scope="col">{isTight ? "in ms" : <span class="sr">Step</span>}</th>
+            <th scope="col">{isCompact ? "in ms" : <span class="sr">Step</span>}</th>
             {shown.map(({ node }) => (
               <th key={node} scope="col" title={node}>
                 {leaders.length === 1 && leaders[0] === node && (
-                  <span class="star" title="leads">
+                  <span class="star" title="leader">
                     ★{" "}
                   </span>
                 )}
@@ -37,20 +37,20 @@ export function Steps({ path: { steps, nodes }, leaders }: { path: WritePath; le
           </tr>
         </thead>
         <tbody>
-          {steps.map((step, at) => (
+          {steps.map((step, index) => (
             <tr key={step.name}>
               <th scope="row">
                 {step.title}
                 <small>{step.place}</small>
               </th>
               {shown.map((node) => (
-                <Time key={node.node} time={node.steps[at]} isTight={isTight} />
+                <Time key={node.node} time={node.steps[index]} isCompact={isCompact} />
               ))}
             </tr>
           ))}
         </tbody>
         <tfoot>
-          {whole.map(([title, of]) => (
+          {totals.map(([title, of]) => (
             <tr key={title}>
               <th scope="row">{title}</th>
               {shown.map((node) => {
@@ -65,32 +65,32 @@ export function Steps({ path: { steps, nodes }, leaders }: { path: WritePath; le
   );
 }
 
-function Time({ time, isTight }: { time: StepTime | undefined; isTight: boolean }) {
-  const text = isTight ? inMs : took;
+function Time({ time, isCompact }: { time: StepTime | undefined; isCompact: boolean }) {
+  const text = isCompact ? formatMs : formatLatency;
   if (!time || (time.us === null && !time.stands_out))
     return (
       <td class="none">
-        <span class="sr">nothing took this step</span>
+        <span class="sr">no data</span>
       </td>
     );
-  const usually = time.usual_us === null ? "" : `usually ${text(time.usual_us)}`;
+  const baseline = time.usual_us === null ? "" : `usually ${text(time.usual_us)}`;
   return (
-    <td class={time.stands_out ? "hot" : ""} title={usually}>
-      {time.us !== null ? text(time.us) : isTight ? "▲" : "stuck"}
-      {time.us === null && isTight && <span class="sr">stuck</span>}
-      {time.stands_out && usually && <small class={isTight ? "sr" : ""}>{usually}</small>}
+    <td class={time.stands_out ? "hot" : ""} title={baseline}>
+      {time.us !== null ? text(time.us) : isCompact ? "▲" : "stalled"}
+      {time.us === null && isCompact && <span class="sr">stalled</span>}
+      {time.stands_out && baseline && <small class={isCompact ? "sr" : ""}>{baseline}</small>}
     </td>
   );
 }
 
-function chosen(nodes: NodeSteps[]): NodeSteps[] {
-  if (nodes.length <= MOST_NODES) return nodes;
-  const stands = (node: NodeSteps) => (node.steps.some((step) => step.stands_out) ? 1 : 0);
-  const slowest = nodes.toSorted((one, other) => stands(other) - stands(one) || (other.write_us ?? 0) - (one.write_us ?? 0));
+function selectNodes(nodes: NodeSteps[]): NodeSteps[] {
+  if (nodes.length <= MAX_NODES) return nodes;
+  const isOutlier = (node: NodeSteps) => (node.steps.some((step) => step.stands_out) ? 1 : 0);
+  const slowest = nodes.toSorted((one, other) => isOutlier(other) - isOutlier(one) || (other.write_us ?? 0) - (one.write_us ?? 0));
   return [...slowest.slice(0, 4), others(slowest.slice(4))];
 }
 
-// Percentiles cannot be added; that none took longer than the largest of them holds.
+// Percentiles cannot be merged, but their maximum is a valid upper bound.
 function others(nodes: NodeSteps[]): NodeSteps {
   const largest = (values: (number | null | undefined)[]) => {
     const known = values.filter((value) => value !== null && value !== undefined);
@@ -98,8 +98,8 @@ function others(nodes: NodeSteps[]): NodeSteps {
   };
   return {
     node: "others",
-    steps: (nodes[0]?.steps ?? []).map((_, at) => ({
-      us: largest(nodes.map((node) => node.steps[at]?.us)),
+    steps: (nodes[0]?.steps ?? []).map((_, index) => ({
+      us: largest(nodes.map((node) => node.steps[index]?.us)),
       usual_us: null,
       stands_out: false,
     })),
